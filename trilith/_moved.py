@@ -95,7 +95,8 @@ _TABLE = {
     ("worker.sources", "ingest.sources"): "log_files>unrelated_files plain_json>fast_json "
     "plain_numbers>localized_numbers",
     ("worker.stream", "ingest.stream"): "event_times events prefetch",
-    ("worker.stream", "worker.stream"): "passing_faults>transient_errors steadiness>determinism",
+    ("worker.stream", "worker.stream"): "passing_faults>transient_errors steadiness>determinism "
+    "determinism>transformations skip_ranges>transformations",
     ("worker", "worker.stream"): "waiting_folder",
     ("model", "model.columns"): "arrow canonical computed formatted_numbers list_parsing missing numbers packed "
     "plain_values time_patterns time_units times values zone_names zones",

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from trilith.base.jit.compilation import is_compiling
-from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.stream import current_stream_stage, parse_stage_partition
+from trilith.worker.early_stopping import EarlyStopping, Scan
 from trilith.worker.learner_factory import LearnerFactory, ModelParts
-from trilith.worker.lookahead import Lookahead
+from trilith.worker.lookahead import Lookahead, NextBatch, needs_check
 from trilith.worker.pacing import choose_pacing
 from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
@@ -26,8 +24,8 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
-    from trilith.worker.early_stopping import EarlyStopping
     from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.step_runner import StepRunner
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.pacing import StartPacing
     from trilith.worker.settings import TrainingSettings
@@ -44,15 +42,12 @@ if TYPE_CHECKING:
 
 # How long to wait for a batch before checking for other work: _QUIET_S if batches are in flight, and _IDLE_S if not.
 _QUIET_S, _IDLE_S = 0.02, 0.25
-# The frozen check (worker.lookahead) predicts upcoming batches, and training waits for them to be read. If one wait
-# lasts this long, the source (such as a pipe) is assumed to be blocked, and training no longer waits in this pass.
-_BLOCKED_S = 5.0
 
 
 class BatchLoop:
     """The loop that trains a model on an assigned stream. No other thread may use the Model object.
 
-    The loop calls interruption() between batches, and continues while that returns None.
+    The loop calls _step() and interruption() in turn, and continues while interruption() returns None.
     """
 
     def __init__(
@@ -100,61 +95,56 @@ class BatchLoop:
         earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
         only_uneven: Train only on the records that some shards have applied and others have not.
         """
-        own, learn = stream.assignment, partial(self._train_stream, stream, client)
-        is_live = all(
-            (stage := parse_stage_partition(name)) and stage[0] == "live" for name in own.partitions
-        )
-        if is_live or not self._settings.stops_early:
-            return learn(interruption, only_uneven=only_uneven)
-        from trilith.worker.early_stopping import EarlyStopping
-
-        # A job with early stopping never takes turns (cluster.coordinator.sharing), so turns need no handling here.
+        train = partial(self._train_stream, stream, client, only_uneven=only_uneven)
+        if not self._settings.stops_early:
+            return train(interruption)
+        scan = None if only_uneven else self._scan(stream, client)
         stopping = EarlyStopping(stream, client, self._settings.passes)
-        stopping.catch_up()
+        return stopping.run(train, scan, partial(self.learners.compute_loss, client), interruption)
+
+    def _step(self, stream: AssignedStream, learner: StepRunner, next_batch: NextBatch) -> bool:
+        """Take a batch, train on the oldest queued one, and record the results. Return False at the end of the pass."""
+        wait_s = 0.0 if learner.has_next else _QUIET_S if learner.in_flight else _IDLE_S
         try:
-            if not only_uneven and not self._scan_first_pass(
-                stream, client, stopping, interruption
-            ):
-                return False
-        except SourceError:
-            return learn(interruption)  # trains up to the same read error, and then raises it
-        if only_uneven or not (until := stopping.holdout_offsets()):
-            return learn(interruption, only_uneven=only_uneven)
-        is_over = partial(stopping.should_stop, partial(self.learners.compute_loss, client))
-        has_ended = learn(lambda: interruption() or ("land" if is_over() else None), until)
-        if interruption() or not (is_over() or has_ended):
+            ready = None if learner.is_full else next_batch(wait_s)
+        except StopIteration:
             return False
-        return learn(interruption, stopping.skip_to_end())
+        if ready is not None:
+            # Fail before training on the batch if a group-by column is missing.
+            stream.ledger.group_keys(ready.prepared.records)
+            learner.enqueue(ready)  # runs the task's steps, such as filling in statistics
+            if not learner.is_full:
+                return True
+        if learner.has_next:
+            learner.train_next()  # pulls the weights, predicts, computes the gradients and pushes them
+        outcomes = learner.collect()  # the batches that the shards have acknowledged
+        stream.record_outcomes(outcomes)
+        if outcomes:
+            self._stages.record_progress()
+        elif not learner.in_flight:
+            self._stages.record_progress(self._last_idle_s)
+        stream.ledger.check_unusable_share()
+        return True
 
     def _pacing_of(self, stream: AssignedStream) -> StartPacing:
         if self._chosen is None or self._chosen[0] is not stream:
             self._chosen = stream, choose_pacing(stream, self._parts, self._settings, self._stages)
         return self._chosen[1]
 
-    def _scan_first_pass(
-        self,
-        stream: AssignedStream,
-        client: RoutingClient,
-        stopping: EarlyStopping,
-        interruption: Callable[[], Interruption | None],
-    ) -> bool:
-        """Read to the end of the first pass without training, so that early stopping can hold out the last batches.
+    def _request(self, stream: AssignedStream, **options: Any) -> StreamRequest:
+        own, states = stream.assignment, stream.offsets_with_retired
+        return StreamRequest(own.partitions, states, own.skips, deletions=self.deletions, **options)
 
-        Returns False if the worker was interrupted.
-        """
-        own = stream.assignment
+    def _scan(self, stream: AssignedStream, client: RoutingClient) -> Scan:
+        """Yield the first pass's remaining batches without training, and IDLE whenever a read takes long."""
         pacing = self._pacing_of(stream)(client, lambda: False)
-        request = StreamRequest(
-            own.partitions, stream.offsets_with_retired, own.skips, deletions=self.deletions
-        )
-        with Prefetcher(next(self._open_stream(request))[1]) as ahead, suppress(StopIteration):
-            while interruption() is None:
-                if (prepared := ahead.next_with_timeout(_QUIET_S)) is not IDLE:
-                    stopping.add(prepared)
+        _, batches = next(self._open_stream(self._request(stream)))
+        with Prefetcher(batches) as ahead, suppress(StopIteration):
+            while True:
+                yield (prepared := ahead.next_with_timeout(_QUIET_S))
+                if prepared is not IDLE:
                     self._stages.record_progress()
                     pacing.keep_alive()
-            return False
-        return True
 
     def _train_stream(
         self,
@@ -166,7 +156,7 @@ class BatchLoop:
         only_uneven: bool = False,
     ) -> bool:
         """Open the stream, and train on it up to the offsets `until`, or else to its end."""
-        own, is_left, backlog = stream.assignment, threading.Event(), self._stages.backlog
+        is_left, backlog = threading.Event(), self._stages.backlog
 
         def is_over() -> bool:
             self._last_idle_s = self._stages.clock.monotonic_s()
@@ -178,18 +168,12 @@ class BatchLoop:
             return is_over()
 
         pacing = self._pacing_of(stream)(client, is_over)
-        request = StreamRequest(
-            own.partitions,
-            stream.offsets_with_retired,
-            own.skips,
-            only_uneven=only_uneven,
-            is_over=is_over_when_idle,
-            pacing=pacing.for_catching_up() if only_uneven else pacing,
-            until=until,
-            deletions=self.deletions,
+        pacing = pacing.for_catching_up() if only_uneven else pacing
+        request = self._request(
+            stream, only_uneven=only_uneven, is_over=is_over_when_idle, pacing=pacing, until=until
         )
         train = partial(self._train_passes, stream, request, interruption, is_left)
-        return request.pacing.run(client, train, interruption)
+        return pacing.run(client, train, interruption)
 
     def _train_passes(
         self,
@@ -199,36 +183,23 @@ class BatchLoop:
         is_left: threading.Event,
         client: RoutingClient,
     ) -> bool:
-        """Train on each remaining pass. On leaving a pass, set `is_left`, which tells the reader thread to stop."""
+        """Train on each remaining pass, step by step. Return False if interrupted."""
         own, pacing, until = stream.assignment, request.pacing, request.until
         backlog = self._stages.backlog
         backlog.reset()
-        is_history = current_stream_stage(dict.fromkeys(own.partitions, 0)) == "history"
         is_loop = self._settings.metrics.loop is not None
-        backlog.is_live = (backlog.is_live or is_loop) and not is_history
+        backlog.is_live = (backlog.is_live or is_loop) and not request.is_history
         for number, batches in self._open_stream(request):
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until
-            lookahead = None
-            if number == 0 and self._settings.metrics.checks_frozen and (is_history or not is_loop):
-                lookahead = Lookahead(self.learners, client, stream.ledger.examples)
-            learner = self.learners.make_learner(client, own.generation, pacing)
-            try:
-                ready = self.learners.prepare_batches(batches, learner)
-                ready = map_stream(partial(_hide_future_state, pacing), ready)
-                with Prefetcher(ready, depth=self._depth) as ahead:
-                    self._prefetcher = ahead
-                    try:
-                        has_ended = self._train_prefetched(
-                            stream, ahead, learner, interruption, lookahead, pacing
-                        )
-                    finally:
-                        self._prefetcher = None
-                        is_left.set()  # stop the reader thread, which the prefetcher joins on exit
-            finally:
-                stream.close_learner(learner)
-            if not has_ended:
+            with self._open_pass(stream, client, request, batches, is_left) as (learner, read):
+                while (reason := interruption()) is None and self._step(stream, learner, read):
+                    pass
+                if reason == "land":
+                    learner.flush()
+                    stream.record_outcomes(learner.collect())
+            if reason is not None:
                 return False  # is_left stays set, so that a reader thread stuck in a read stops afterwards
             is_left.clear()
         if request.only_uneven:
@@ -239,66 +210,43 @@ class BatchLoop:
         stream.ledger.check_unusable_share(has_ended=True)
         return True
 
-    def _train_prefetched(
+    @contextmanager
+    def _open_pass(
         self,
         stream: AssignedStream,
-        ahead: Prefetcher[Ready],
-        learner: Learner,
-        interruption: Callable[[], Interruption | None],
-        lookahead: Lookahead | None,
-        pacing: Pacing,
-    ) -> bool:
-        """Train on prefetched batches until they end (return True) or an interruption occurs."""
-        in_flight = 0
-        # If the pacing uses windows, the reader thread waits for training. Waiting for upcoming batches would deadlock.
-        may_wait = not pacing.cuts_batches
-        held, held_s = None, 0.0  # the batch that the frozen check delays, and the delay so far
-        while (reason := interruption()) is None:
-            try:
-                wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
-                ready = None if learner.is_full else held or self._read_next_batch(ahead, wait_s)
-            except StopIteration:
-                _drain_learner(stream, learner)
-                return True
-            except Exception:
-                _drain_learner(stream, learner)
-                raise
-            if ready is not None and lookahead is not None:
-                count = lookahead.batches_needed(ready.prepared) or 0
-                may_wait &= not self._stages.backlog.is_live and held_s < _BLOCKED_S
-                upcoming, timed_out = ahead.peek(count, _QUIET_S if may_wait else 0.0)
-                if timed_out and may_wait:
-                    held, held_s = ready, 0.0 if is_compiling() else held_s + _QUIET_S
-                    self._stages.at = "read"
-                    continue
-                held, held_s = None, 0.0
-                ready = lookahead.attach_predictions(ready, upcoming)
-            if ready is not None:
-                # Fail before training on the batch if a group-by column is missing.
-                stream.ledger.group_keys(ready.prepared.records)
-                learner.enqueue(ready)
-                in_flight += 1
-                if not learner.is_full:
-                    continue
-            if learner.has_next:
-                learner.train_next()
-            learned = learner.collect()
-            stream.record_outcomes(learned)
-            in_flight -= len(learned)
-            if learned:
-                self._stages.record_progress()
-            elif not in_flight:
-                self._stages.record_progress(self._last_idle_s)
-            stream.ledger.check_unusable_share()
-        if reason == "land":
-            learner.flush()
-            stream.record_outcomes(learner.collect())
-        return False
+        client: RoutingClient,
+        request: StreamRequest,
+        batches: Iterator[PreparedBatch],
+        is_left: threading.Event,
+    ) -> Iterator[tuple[StepRunner, NextBatch]]:
+        """Start a pass's learner and reader thread. On exit, set `is_left`, which tells that thread to stop."""
+        learner = self.learners.make_learner(client, stream.assignment.generation, request.pacing)
+        try:
+            ready = self.learners.prepare_batches(batches, learner)
+            ready = map_stream(partial(_hide_future_state, request.pacing), ready)
+            with Prefetcher(ready, depth=self._depth) as ahead:
+                self._prefetcher = ahead
+                read: NextBatch = partial(self._read_next_batch, stream, learner, ahead)
+                try:
+                    if stream.ledger.validating and needs_check(self._settings.metrics, request):
+                        read = Lookahead(read, ahead, self.learners, client, stream, request.pacing)
+                    yield learner, read
+                finally:
+                    self._prefetcher = None
+                    is_left.set()  # before the prefetcher joins the thread
+        finally:
+            stream.close_learner(learner)
 
-    def _read_next_batch(self, ahead: Prefetcher[Ready], wait_s: float) -> Ready | None:
+    def _read_next_batch(
+        self, stream: AssignedStream, learner: Learner, ahead: Prefetcher[Ready], wait_s: float
+    ) -> Ready | None:
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
-        ready = ahead.next_with_timeout(wait_s)
+        try:
+            ready = ahead.next_with_timeout(wait_s)
+        except Exception:  # StopIteration at the end of the pass, or a read error
+            _drain_learner(stream, learner)
+            raise
         self._stages.add("read", waited_s := clock.monotonic_s() - began_s)
         if waited_s >= _QUIET_S:
             self._stages.backlog.record_wait(began_s)

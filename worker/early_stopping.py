@@ -1,18 +1,24 @@
 """Early stopping, which ends the extra passes when the loss on the stream's last records rises (docs/design/sources.md#passes)."""
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing
+from functools import partial
 
 import numpy as np
 
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.passes import partition_name_in_pass, pass_number
+from trilith.ingest.stream.prefetch import IDLE, Idle
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
-from trilith.ps.stream import Positions, Span
+from trilith.ps.stream import Positions, Span, parse_stage_partition
 from trilith.worker.accounting.state import PassProgress
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.stream.preparation import PreparedBatch
+
+Scan = Generator[PreparedBatch | Idle, None, None]
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.
 FEWEST_RECORDS = 500
@@ -25,7 +31,7 @@ _TOLERANCE, _PATIENCE = 0.03, 0.25
 
 
 class EarlyStopping:
-    """One worker's held-out batches and its decision to stop. Call add() for each batch, then holdout_offsets()."""
+    """One worker's held-out batches and its decision to stop. Such a worker never takes turns (cluster.coordinator.sharing)."""
 
     def __init__(self, stream: AssignedStream, client: RoutingClient, passes: int) -> None:
         self._stream, self._client, self._passes = stream, client, passes
@@ -34,7 +40,42 @@ class EarlyStopping:
         self._held_out_batches: deque[PreparedBatch] = deque()
         self._until: Positions = {}
 
-    def add(self, prepared: PreparedBatch) -> None:
+    def run(
+        self,
+        train: Callable[..., bool],
+        scan: Scan | None,
+        loss_of: Callable[[Iterable[PreparedBatch]], float],
+        interruption: Callable[[], object],
+    ) -> bool:
+        """Hold out the last records, train until their loss rises, and then train on them. Return False if interrupted.
+
+        train: Trains until its first argument interrupts it, or up to the offsets in its optional second one.
+        scan: The first pass's remaining batches, or None if the worker only catches up lagging shards.
+        """
+        stages = map(parse_stage_partition, self._own_partitions)
+        if all(stage and stage[0] == "live" for stage in stages):
+            return train(interruption)
+        self._catch_up()
+        if scan is None:
+            return train(interruption)
+        try:
+            with closing(scan):
+                for prepared in scan:
+                    if interruption():
+                        return False
+                    if prepared is not IDLE:
+                        self._add(prepared)
+        except SourceError:
+            return train(interruption)  # trains up to the same read error, and then raises it
+        if not (until := self._holdout_offsets()):
+            return train(interruption)
+        should_stop = partial(self._should_stop, loss_of)
+        has_ended = train(lambda: interruption() or ("land" if should_stop() else None), until)
+        if interruption() or not (should_stop() or has_ended):
+            return False
+        return train(interruption, self._skip_to_end())
+
+    def _add(self, prepared: PreparedBatch) -> None:
         """Take the next batch that the first pass has not trained on. Only the last batches are kept."""
         self._ends.update((span.partition, span.end) for span in prepared.records.spans)
         self._held_out_batches.append(prepared.without_replayed)
@@ -42,7 +83,7 @@ class EarlyStopping:
         while self._examples - self._held_out_batches[0].batch.size >= _MOST_HELD_EXAMPLES:
             self._examples -= self._held_out_batches.popleft().batch.size
 
-    def holdout_offsets(self) -> Positions:
+    def _holdout_offsets(self) -> Positions:
         """Return the offsets at which the held-out records begin in each pass, or nothing if there are too few."""
         stream, held, last = self._stream, self._held_out_batches, self._passes - 1
         records = self._records_remaining(_offsets_for_passes(self._ends, [last]))
@@ -74,10 +115,10 @@ class EarlyStopping:
         stream.ledger.passes = now._replace(generation=stream.assignment.generation)
         return self._until
 
-    def should_stop(self, loss_of: Callable[[Iterable[PreparedBatch]], float]) -> bool:
+    def _should_stop(self, loss_of: Callable[[Iterable[PreparedBatch]], float]) -> bool:
         """Compute the held-out loss if a check is due, and return whether the extra passes should end."""
         now = self._stream.ledger.passes
-        assert now is not None  # noqa: S101  # holdout_offsets() has set it
+        assert now is not None  # noqa: S101  # _holdout_offsets() has set it
         made = self._passes_so_far(now)
         is_due = made >= 1 and int(made * _CHECKS_PER_PASS) > int(now.made * _CHECKS_PER_PASS)
         if is_due and not now.has_stopped:
@@ -91,13 +132,13 @@ class EarlyStopping:
             self._stream.ledger.passes = now
         return now.has_stopped
 
-    def skip_to_end(self) -> Positions:
+    def _skip_to_end(self) -> Positions:
         """Move all extra passes to the end of the stream, and return their offsets."""
         ends = _offsets_for_passes(self._ends, range(1, self._passes))
         self._skip_to(ends)
         return ends
 
-    def catch_up(self) -> None:
+    def _catch_up(self) -> None:
         """If only some shards have finished the extra passes, finish them on the others without training."""
         for at in self._stream.states if self._stream.uneven else ():
             ends = {

@@ -21,6 +21,7 @@ from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, su
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.learning.learners import BatchLearner, Ready, batches_with_lookups
+from trilith.worker.learning.pipeline import PipelinedLearner
 from trilith.worker.learning.step import (
     Compensation,
     compute_checked_step,
@@ -73,7 +74,7 @@ class LearnerFactory:
         self, model: Model, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
     ) -> None:
         self._model, self._parts, self._layout = model, parts, parts.layout
-        self._settings, self._stages = settings, stages
+        self._settings, self.stages = settings, stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
         self._dense: DensePull = True
@@ -190,7 +191,7 @@ class LearnerFactory:
         if predict(scratch) != predict(client):
             return {}  # the model has imported weights
         learner: Learner = create_example_learner(
-            self._model, self._layout, scratch, 0, self._stages, specs=self._parts.shards
+            self._model, self._layout, scratch, 0, self.stages, specs=self._parts.shards
         )
         learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
         start = drop_examples(prepared, seen.places[np.isin(seen.groups, slates)])
@@ -213,7 +214,7 @@ class LearnerFactory:
             drops_duplicates=self._settings.unique is not None,
             waiting=self._settings.waiting,
             top_k=self._settings.metrics.ndcg_at,
-            stages=self._stages,
+            stages=self.stages,
             client=client,
             needs_lookups=learner.needs_lookups,
             in_flight=in_flight,
@@ -226,7 +227,7 @@ class LearnerFactory:
         return StepRunner(steps, learner, in_flight, pacing)
 
     def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
-        settings, stages, model = self._settings, self._stages, self._model
+        settings, stages, model = self._settings, self.stages, self._model
         if self._parts.plans_pushes:
             from trilith.worker.learning.recommender_learner import RecommenderLearner
 
@@ -254,8 +255,6 @@ class LearnerFactory:
         # Workers that take turns already overlap each other's round trips, so pipelining would only add staleness.
         if settings.staleness == 0 or pacing.shares_partitions:
             return BatchLearner(model, client, generation, stages, compensation, self._dense)
-        from trilith.worker.learning.pipeline import PipelinedLearner
-
         return PipelinedLearner(
             model,
             client,

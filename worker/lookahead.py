@@ -1,15 +1,24 @@
 """Predict a sample of the upcoming batches, as a frozen copy would serve them (docs/design/models.md#frozen-check)."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
 
+from trilith.base.jit.compilation import is_compiling
+from trilith.ingest.stream.prefetch import Prefetcher
 from trilith.ps.client import RoutingClient
+from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.learning.learners import Ready
+from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.stream.pacing import Pacing
 from trilith.worker.stream.preparation import PreparedBatch
+from trilith.worker.stream.reader import StreamRequest
+
+# Waits up to this many seconds for the next batch, and returns it or None. Raises StopIteration after the last batch.
+NextBatch = Callable[[float], Ready | None]
 
 # A check looks ahead by this share of the model's age, which is the last fifth of a stream that ends there.
 _AHEAD_SHARE = 0.25
@@ -21,20 +30,53 @@ _SAMPLE_EXAMPLES = 256
 _LARGE_MODEL_EXAMPLES = 128
 # A model that has trained on fewer examples changes too quickly to be checked.
 _LEAST_AGE = 128
+# Training waits for a check's batches to be read, _POLL_S at a time. After _BLOCKED_S, the source (such as a pipe) is
+# assumed to be blocked, and training no longer waits in this pass.
+_POLL_S, _BLOCKED_S = 0.02, 5.0
+
+
+def needs_check(metrics: MetricsSpec, request: StreamRequest) -> bool:
+    """Return whether to check a stream's first pass. A closed loop is checked only on its history."""
+    return metrics.checks_frozen and (request.is_history or metrics.loop is None)
 
 
 class Lookahead:
-    """Schedules the frozen predictions of one learner. It never modifies a shard, and is not thread-safe.
+    """A NextBatch that adds frozen predictions to the batches of `read`. It never modifies a shard, and is not thread-safe."""
 
-    age: The number of examples that the model has trained on, as far as the worker knows.
-    """
-
-    def __init__(self, learners: LearnerFactory, client: RoutingClient, age: int) -> None:
-        self._learners, self._age = learners, age
+    def __init__(
+        self,
+        read: NextBatch,
+        ahead: Prefetcher[Ready],
+        learners: LearnerFactory,
+        client: RoutingClient,
+        stream: AssignedStream,
+        pacing: Pacing,
+    ) -> None:
+        self._read, self._ahead = read, ahead
+        self._learners = learners
+        self._age = stream.ledger.examples  # the examples trained on, as far as the worker knows
         self._sample_size = _LARGE_MODEL_EXAMPLES if learners.has_large_layers else _SAMPLE_EXAMPLES
         self._client = RoutingClient(client.shards)  # the learner's may be used by a second thread
+        # If the pacing uses windows, the reader thread waits for training. Waiting for upcoming batches would deadlock.
+        self._may_wait = not pacing.cuts_batches
+        self._held: Ready | None = None
+        self._held_s = 0.0
 
-    def batches_needed(self, prepared: PreparedBatch) -> int | None:
+    def __call__(self, wait_s: float) -> Ready | None:
+        """Return the next batch, or hold it back until the batches that its check needs have been read."""
+        if (ready := self._held or self._read(wait_s)) is None:
+            return None
+        count = self._batches_needed(ready.prepared) or 0
+        self._may_wait &= not self._learners.stages.backlog.is_live and self._held_s < _BLOCKED_S
+        upcoming, timed_out = self._ahead.peek(count, _POLL_S if self._may_wait else 0.0)
+        if timed_out and self._may_wait:
+            self._held, self._held_s = ready, 0.0 if is_compiling() else self._held_s + _POLL_S
+            self._learners.stages.at = "read"
+            return None
+        self._held, self._held_s = None, 0.0
+        return self._attach_predictions(ready, upcoming)
+
+    def _batches_needed(self, prepared: PreparedBatch) -> int | None:
         """Return how many batches after this one a check needs to see, or None if no check is due."""
         age, size = max(self._age, prepared.records.begin), prepared.batch.size
         if not age and size > _LEAST_AGE:
@@ -43,9 +85,9 @@ class Lookahead:
             return None
         return 2 * age // size + 1 if age <= _MOST_AHEAD else _MOST_AHEAD // size
 
-    def attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
+    def _attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
         """Return the next batch, with the predictions of its check if one is due. `upcoming` follows that batch."""
-        prepared, needed = ready.prepared, self.batches_needed(ready.prepared)
+        prepared, needed = ready.prepared, self._batches_needed(ready.prepared)
         age = max(self._age, prepared.records.begin)
         self._age = age + prepared.batch.size
         # An early check is skipped if the stream is three times as long, because later checks would outweigh it.

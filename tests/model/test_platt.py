@@ -145,7 +145,7 @@ def test_a_batch_with_an_outlier_gets_calibrated_predictions() -> None:
     rows = {table: np.zeros((len(lookup.fids), 1), np.float32) for table, lookup in lookups.items()}
     offset = np.array([[100, np.log(4), 0, 1, 0]], np.float32)
     step = compute_step(
-        model, batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset}
+        model, Inputs(batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset})
     )
     assert step.spoilers.tolist() == [1]
     assert step.probabilities == pytest.approx([0.8] * 4)

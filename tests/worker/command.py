@@ -21,7 +21,7 @@ from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

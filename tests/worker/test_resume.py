@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.preparation import prepare_batches
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ingest.stream.source import Source

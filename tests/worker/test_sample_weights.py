@@ -20,6 +20,7 @@ from tests.worker.learning import (
     records,
 )
 from trilith.model.assembly.assemble import select_rows
+from trilith.model.batch import Inputs
 from trilith.ps.client import RoutingClient
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.learning.step import compute_step
@@ -48,7 +49,7 @@ def step(kind: str, log: PreparedBatch) -> TrainingStep:
     client = RoutingClient([shard])
     pulled = client.begin_pull({TABLE: batch.lookups[TABLE].fids}, dense=True).result()
     return compute_step(
-        make_model(kind), batch.prepared.batch, batch.lookups, pulled.rows, pulled.dense
+        make_model(kind), Inputs(batch.prepared.batch, batch.lookups, pulled.rows, pulled.dense)
     )
 
 

@@ -35,7 +35,7 @@ from trilith.worker.errors import WorkerStateError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.shard.shard import Shard

@@ -239,7 +239,6 @@ class BatchLearner(SynchronousLearner):
         batch, clock = ready.prepared.batch, self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "pull"
         pulled = None
-        slates = ready.prepared.slates
         if batch.size == 0:
             step = empty_step(batch)
             pulled_s = computed_s = began_s
@@ -247,9 +246,7 @@ class BatchLearner(SynchronousLearner):
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = self._client.begin_pull(fids, dense=self._dense).result()
             pulled_s, self._stages.at = clock.monotonic_s(), "compute"
-            step = compute_step(
-                self._model, batch, ready.lookups, pulled.rows, pulled.dense, slates, ready.items
-            )
+            step = compute_step(self._model, ready.inputs(pulled))
             computed_s = clock.monotonic_s()
         self._stages.at = "push"
         try:

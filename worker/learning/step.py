@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Batch, Lookup, SampledItems
+    from trilith.model.batch import Batch
     from trilith.model.features.lookup import LookupBuilder
     from trilith.model.loss import Loss
     from trilith.model.model import Model
@@ -192,30 +192,19 @@ def empty_step(batch: Batch) -> TrainingStep:
     )
 
 
-def compute_step(
-    model: Model,
-    batch: Batch,
-    lookups: Mapping[str, Lookup],
-    rows: Mapping[str, F32],
-    dense: Mapping[str, F32],
-    slates: I64 | None = None,
-    items: SampledItems | None = None,
-) -> TrainingStep:
+def compute_step(model: Model, inputs: Inputs) -> TrainingStep:
     """Predict a non-empty batch and compute its gradients.
 
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
     does not come from a stream.
     """
-    inputs = Inputs(batch, lookups, rows, dense, slates=slates, items=items)
     step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
 
 def compute_checked_step(model: Model, inputs: Inputs) -> TrainingStep:
     """Compute a step whose gradients every shard accepts, leaving out examples that cause invalid gradients."""
-    step = compute_step(
-        model, inputs.batch, inputs.lookups, inputs.rows, inputs.dense, inputs.slates, inputs.items
-    )
+    step = compute_step(model, inputs)
     try:
         step.check()
     except NonFiniteGradientError as error:

@@ -69,7 +69,7 @@ class StepRunner:
         self.learner = learner
         self.needs_lookups = learner.needs_lookups
         self._steps = steps
-        self._in_flight = in_flight
+        self.in_flight = in_flight
         self._pacing = pacing
         # Whether the newest batch in flight still waits for the other workers.
         self._is_holding = False
@@ -87,7 +87,7 @@ class StepRunner:
     def enqueue(self, ready: Ready) -> None:
         for step in self._steps:
             ready = step(ready)
-        self._in_flight.append(ready)
+        self.in_flight.append(ready)
         self._is_holding = True
         self._release_held_batch()
 
@@ -96,7 +96,7 @@ class StepRunner:
         if not self.learner.has_next:
             self._release_held_batch()
         if self.learner.has_next:
-            self._pacing.advance("started", _count_records(self._in_flight[self._started]))
+            self._pacing.advance("started", _count_records(self.in_flight[self._started]))
             self._started += 1
             self.learner.train_next()
 
@@ -118,13 +118,13 @@ class StepRunner:
     def _release_held_batch(self) -> None:
         if self._is_holding and self._pacing.may_push():
             self._is_holding = False
-            self.learner.enqueue(self._in_flight[-1])
+            self.learner.enqueue(self.in_flight[-1])
 
     def _complete(self, outcomes: Sequence[BatchOutcome]) -> Sequence[BatchOutcome]:
         """Remove the outcomes' batches from those in flight, and add their top-k samples to the outcomes."""
         completed = []
         for outcome in outcomes:
-            ready = self._in_flight.popleft()
+            ready = self.in_flight.popleft()
             self._started -= 1
             self._pacing.advance("acknowledged", _count_records(ready))
             if ready.sample is not None:

@@ -18,7 +18,10 @@ from trilith.model.features.id_names import extract_id_strings
 from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.record_kinds import Effect, Kind, has_effect, is_kind
 from trilith.worker.metrics.repeats import row_hashes
+from trilith.worker.stream import state_records
 from trilith.worker.stream.counted import CountedExamples
+from trilith.worker.stream.delayed import Arrivals
+from trilith.worker.stream.negatives import sampled_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -31,7 +34,6 @@ if TYPE_CHECKING:
     from trilith.model.assembly.label_delay import LabelDelay
     from trilith.model.batch import Batch, Lookup
     from trilith.model.calibration import NegativeSampling
-    from trilith.worker.stream.delayed import Arrivals
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.state_records import CatalogUpdates
@@ -248,8 +250,6 @@ class _Preparer:
         """Yield the training batches, each with the micro-batch that contains it."""
         for raw in stream:
             if self._delay is not None:
-                from trilith.worker.stream.delayed import Arrivals
-
                 arrivals = Arrivals.from_batch(raw, self._delay)
                 yield raw, _keep_labeled(self._prepare(raw, arrivals), arrivals)
             elif (
@@ -318,8 +318,6 @@ class _Preparer:
         Returns (examples, their kinds, counters, catalog updates). The counters are a joiner's views, actions and final
         labels, or None if the job does not count them. The catalog updates are None if there is no valid one.
         """
-        from trilith.worker.stream import state_records
-
         examples, counters, updates = self._examples, None, None
         is_example = has_effect(kinds, Effect.IS_EXAMPLE)
         is_update = is_kind(kinds, Kind.CATALOG_UPDATE)
@@ -406,8 +404,6 @@ class _Preparer:
 
 def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> PreparedBatch:
     """Downsample negative examples and keep all positives. Dropped records still count as consumed."""
-    from trilith.worker.stream.negatives import sampled_rows
-
     labels = prepared.batch.labels
     if labels is None or not prepared.batch.size:
         return replace(prepared, batch=replace(prepared.batch, sampling=sampling))

@@ -30,7 +30,7 @@ from trilith.ingest.stream.events import EventChunk, RejectedRecord, replace_bad
 from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.stream import Span, min_positions
+from trilith.ps.stream import Span, current_stream_stage, min_positions
 from trilith.worker.stream.batching import flush_at_end, iter_batches, iter_slate_batches
 from trilith.worker.stream.merge import (
     MOST_MIXED,
@@ -94,6 +94,10 @@ class StreamRequest:
     pacing: Pacing = ALONE
     until: Positions | None = None
     deletions: Deletions = NO_DELETIONS
+
+    @property
+    def is_history(self) -> bool:
+        return current_stream_stage(dict.fromkeys(self.partitions, 0)) == "history"
 
 
 @dataclass(eq=False)

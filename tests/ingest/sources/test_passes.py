@@ -10,7 +10,7 @@ import numpy as np
 from tests.worker.streams import UNTIMED, ListSource, assert_chunk_consistent
 from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
 from trilith.worker.stream.reader import StreamReader
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips

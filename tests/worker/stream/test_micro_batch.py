@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.worker.streams import assert_batch_consistent, read, timed_source
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 
 def test_both_halves_of_a_split_batch_account_for_all_records() -> None:

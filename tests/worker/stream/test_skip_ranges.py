@@ -21,7 +21,7 @@ from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.stream.delayed import DelayedReader
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_skipped_records
 
 if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,13 +15,12 @@ from trilith.ingest.sources.passes import (
     partition_name_in_pass,
     pass_number,
     positions_in_all_passes,
-    skipped_ranges_in_pass,
     strip_pass_suffix,
 )
 from trilith.ingest.sources.staged import source_for_partitions
-from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ingest.stream.joiner_marks import COUNTER, FINAL_LABEL, is_tallied
+from trilith.ingest.stream.skimming import Skim
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -31,11 +29,13 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
+from trilith.worker.stream.counts import Counting
+from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest, complete_batches
 from trilith.worker.stream.replay import with_replays
-from trilith.worker.stream.skip_ranges import drop_skipped_records
+from trilith.worker.stream.transformations import drop_unwanted, transform_pass
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -44,12 +44,10 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.skimming import Skim
     from trilith.ingest.stream.source import ReadFailures, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Span, Stage
-    from trilith.worker.stream.counts import Counting
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
@@ -70,28 +68,18 @@ def open_stream(
     if unread is not None:
         unread.clear()
     _, stage = source_for_partitions(plan.source, request.partitions)
+    has_counts = _may_have_count_weights(plan)
+    reread = partial(_reread_examples, plan, clock, request)
+    replay = partial(with_replays, spec=spec, read=reread) if (spec := plan.train.replay) else None
     for number, stream in iter_passes(plan, request, unread):
         size_at = _batch_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
         if size_at is not None and plan.train.density is not None:
             size_at = lambda _: plan.train.batch_size  # noqa: E731  # grown batches are read one by one
-        delay = None if number else plan.train.delay
-        is_loop = plan.train.metrics.loop is not None and stage != "history"
-        prepared = prepare_batches(
-            stream, plan.examples, clock, size_at, plan.train.unique, delay, keeps_raw=is_loop
+        repeat = _make_repeat_counting(plan, clock, request).apply_to if has_counts else None
+        batches = transform_pass(
+            stream, number, request, plan.examples, plan.train, clock, size_at, repeat, replay
         )
-        if plan.examples.features.computed:
-            from trilith.worker.stream.determinism import check_determinism
-
-            prepared = check_determinism(prepared, plan.examples.features)
-        if _may_have_count_weights(plan):
-            counting = _make_repeat_counting(plan, clock, request)
-            prepared = counting.apply_to(prepared)
-        if plan.train.replay is not None:
-            earlier = partial(_reread_examples, plan, clock, request)
-            prepared = with_replays(prepared, plan.train.replay, earlier)
-        if number:
-            prepared = (batch.mark_already_trained(0) for batch in prepared)
-        yield number, _backdate_ingestion_times(prepared) if stage == "history" else prepared
+        yield number, batches
 
 
 def iter_passes(
@@ -143,7 +131,7 @@ def iter_passes(
         stream = pacing.select(stream)
         stream = stream if skim is None else complete_batches(stream, skim)
         with nullcontext() if skim is None else closing(skim.decoding):
-            yield number, _drop_unwanted(stream, plan, request, number)
+            yield number, stream
 
 
 def _make_skim(plan: Plan) -> Skim:
@@ -151,26 +139,10 @@ def _make_skim(plan: Plan) -> Skim:
 
     These columns decide where batches end, so all workers need them to cut the stream in the same places.
     """
-    from trilith.ingest.stream.skimming import Skim
-
     clock, explode = plan.examples.event_time, plan.examples.explode
     times = [] if isinstance(clock, OffsetClock) else [clock.column]
     items = [] if explode is None else explode.columns[:1]
     return Skim({*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL})
-
-
-def _drop_unwanted(
-    stream: Iterator[MicroBatch], plan: Plan, request: StreamRequest, number: int
-) -> Iterator[MicroBatch]:
-    """Drop the skipped ranges of pass `number`, and the records of deleted IDs."""
-    skips = skipped_ranges_in_pass(request.skips, number)
-    stream = drop_skipped_records(stream, skips, plan.examples.unskipped_rule if skips else None)
-    if not request.deletions.ids:
-        return stream
-    from trilith.worker.stream.deleted_records import drop_deleted_records
-
-    drop = partial(drop_deleted_records, examples=plan.examples, ids=request.deletions.ids)
-    return map_stream(drop, stream)
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
@@ -213,8 +185,6 @@ def _make_stream_reader(
     make: Callable[..., StreamReader] = StreamReader
     # Only the first pass delays labels. Later passes do not count in the metrics, and all labels have arrived by then.
     if train.delay is not None and not number:
-        from trilith.worker.stream.delayed import DelayedReader
-
         folder = None if plan.store is None else delayed_examples_folder(plan)
         make = partial(DelayedReader, delay=train.delay, folder=folder)
     return make(
@@ -288,8 +258,6 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
 
     To schedule the repeats, the object may read records a second time. It does so only if the source cannot grow.
     """
-    from trilith.worker.stream.counts import Counting
-
     examples, model = plan.examples, Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
@@ -331,7 +299,8 @@ def _reread_span(
     stream = _make_stream_reader(
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
-    yield from prepare_batches(_drop_unwanted(stream, plan, request, number), plan.examples, clock)
+    stream = drop_unwanted(stream, number, request, plan.examples)
+    yield from prepare_batches(stream, plan.examples, clock)
 
 
 def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Span) -> Batch:
@@ -340,15 +309,6 @@ def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Spa
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concat_batches(batches)
-
-
-def _backdate_ingestion_times(batches: Iterator[PreparedBatch]) -> Iterator[PreparedBatch]:
-    """Use event time as the ingestion time of historical batches, so that staleness reflects their age."""
-    for prepared in batches:
-        batch = prepared.batch
-        if batch.size:
-            batch = replace(batch, ingest_us=int(batch.event_ts_us.min()))
-        yield replace(prepared, batch=batch)
 
 
 def _record_limit(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:

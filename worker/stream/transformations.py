@@ -1,0 +1,136 @@
+"""The ordered list of transformations that turn one pass's records into training batches."""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from trilith.base.clock import Clock
+from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
+from trilith.ingest.sources.passes import skipped_ranges_in_pass
+from trilith.ingest.stream.closing import map_stream
+from trilith.ingest.stream.events import replace_bad_times
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.catalog_updates import UpdateRule
+from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
+from trilith.model.features import FeatureSpec
+from trilith.ps.store.manifest import Skips
+from trilith.ps.stream import EVENT_TIME
+from trilith.worker.settings import TrainingSettings
+from trilith.worker.stream.micro_batch import MicroBatch
+from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
+from trilith.worker.stream.reader import StreamRequest
+
+logger = logging.getLogger(__name__)
+
+Transformation = Callable[[Iterator[Any]], Iterator[Any]]
+
+
+def transform_pass(
+    stream: Iterator[Any],
+    number: int,
+    request: StreamRequest,
+    examples: ExampleSpec,
+    train: TrainingSettings,
+    clock: Clock,
+    size_at: Callable[[int], int] | None,
+    repeat_by_count: Transformation | None,
+    replay: Transformation | None,
+) -> Iterator[PreparedBatch]:
+    """Turn the micro-batches of pass `number` into training batches. In the list, None marks an unused transformation."""
+    delay = None if number else train.delay
+    is_loop = train.metrics.loop is not None and not request.is_history
+    features = examples.features
+    transformations: list[Transformation | None] = [
+        partial(drop_unwanted, number=number, request=request, examples=examples),
+        lambda records: prepare_batches(
+            records, examples, clock, size_at, train.unique, delay, keeps_raw=is_loop
+        ),
+        partial(check_determinism, features=features) if features.computed else None,
+        repeat_by_count,
+        replay,
+        partial(map_stream, lambda batch: batch.mark_already_trained(0)) if number else None,
+        partial(map_stream, _backdate_ingestion_time) if request.is_history else None,
+    ]
+    for transform in filter(None, transformations):
+        stream = transform(stream)
+    return stream
+
+
+def drop_unwanted(
+    stream: Iterator[MicroBatch], number: int, request: StreamRequest, examples: ExampleSpec
+) -> Iterator[MicroBatch]:
+    """Drop the skipped ranges of pass `number`, and the records of deleted IDs."""
+    if skips := skipped_ranges_in_pass(request.skips, number):
+        stream = drop_skipped_records(stream, skips, examples.unskipped_rule)
+    if ids := request.deletions.ids:
+        from trilith.worker.stream.deleted_records import drop_deleted_records
+
+        stream = map_stream(partial(drop_deleted_records, examples=examples, ids=ids), stream)
+    return stream
+
+
+def drop_skipped_records(
+    stream: Iterable[MicroBatch], skips: Skips, updates: UpdateRule | None = None
+) -> Iterator[MicroBatch]:
+    """Yield the batches without the records in `skips`, which are ranges [begin, end) of offsets or event times.
+
+    Batch boundaries do not move. A batch that loses all its records is still yielded, so that the offsets advance.
+
+    updates: The rule that recognizes catalog updates, which are kept even inside a skipped range.
+    """
+    return map_stream(lambda batch: _drop_ranges(batch, skips, updates) if skips else batch, stream)
+
+
+def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) -> MicroBatch:
+    dropped = np.zeros(records.end - records.begin, np.bool_)
+    for number, (partition, begin) in enumerate(
+        zip(records.partitions, records.offsets, strict=True)
+    ):
+        if partition in skips:
+            own = np.flatnonzero(records.origins_at(np.arange(len(dropped))) == number)
+            for first, last in skips[partition]:
+                dropped[own[max(first - begin, 0) : max(last - begin, 0)]] = True
+    for first, last in skips.get(EVENT_TIME, ()):
+        # A delayed label's event time is its arrival time. Use the time at which its record was shown, to skip both.
+        is_delayed = SHOWN_AT in records.columns.schema.names
+        times = (
+            delay_column(records.columns, SHOWN_AT)
+            if is_delayed
+            else replace_bad_times(records.event_ts_us)
+        )
+        dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
+    if not dropped.any():
+        return records
+    if updates is not None:
+        dropped[records.places[updates.matches(records.columns)] - records.begin] = False
+    kept = records.skip_rows(dropped[records.places - records.begin])
+    invalid = [bad for bad in records.invalid_records if not dropped[bad.place - records.begin]]
+    skipped = kept.skipped + len(records.invalid_records) - len(invalid)
+    return replace(kept, invalid_records=invalid, skipped=skipped)
+
+
+def check_determinism(
+    stream: Iterator[PreparedBatch], features: FeatureSpec
+) -> Iterator[PreparedBatch]:
+    """Yield the batches unchanged, and occasionally check that user-defined functions are deterministic."""
+    reported: set[str] = set()
+    for number, prepared in enumerate(stream, start=1):
+        if number & (number - 1) == 0:
+            columns = prepared.records.columns
+            for name in nondeterministic_columns(features.computed, columns, features.missing):
+                if name not in reported:
+                    reported.add(name)
+                    logger.warning("%s", nondeterminism_warning(name))
+        yield prepared
+
+
+def _backdate_ingestion_time(prepared: PreparedBatch) -> PreparedBatch:
+    """Use event time as the ingestion time of a historical batch, so that staleness reflects its age."""
+    batch = prepared.batch
+    if batch.size:
+        batch = replace(batch, ingest_us=int(batch.event_ts_us.min()))
+    return replace(prepared, batch=batch)
