@@ -40,6 +40,8 @@ def test_tables_files_and_init_infer_the_same_feature_kinds(tmp_path):
     for data in (table, *files):
         with warns("inferred as"):
             assert kinds(model_of(features=None).fit(data)) == expected
+    # The data of a Model may be the start of a stream, but init needs evidence for a quantity.
+    del expected["x1_number"], expected["age_number"]
     for file in files:
         drafted = draft_job(file, Options(label="click")).features
         assert {feature.entry["name"]: feature.entry["kind"] for feature in drafted} == expected

@@ -113,7 +113,7 @@ def infer_kinds(
             is_fixed = is_used or bool(entry.keys() - {"name", "column"})
             is_free = may_add and not is_fixed and name not in bounded
             guesses, note = _infer_column_kinds(
-                name, column, taken if is_free else None, are_texts, is_fixed
+                name, column, taken if is_free else None, target, are_texts, is_fixed
             )
             if earlier and len(entry) == 1 and (kept := _earlier_kinds(name, earlier)):
                 guesses, note = kept, ""
@@ -238,7 +238,7 @@ def _earlier_kinds(name: str, earlier: Keys) -> list[Keys]:
 
 
 def _infer_column_kinds(
-    name: str, column: Any, taken: set[str] | None, are_texts: bool, is_fixed: bool
+    name: str, column: Any, taken: set[str] | None, labels: Any, are_texts: bool, is_fixed: bool
 ) -> tuple[list[Keys], str]:
     """Return the kinds that `trilith init` infers, or in doubt that of the column's type, and a warning or "".
 
@@ -251,7 +251,10 @@ def _infer_column_kinds(
         return [typed], ""
     feature = infer_feature(profile)
     if taken is not None:
-        feature, *second = infer_features(profile, taken, may_recur=typed["kind"] != "numeric")
+        may_recur = typed["kind"] != "numeric"
+        feature, *second = infer_features(
+            profile, taken, labels if may_recur else None, may_recur=may_recur
+        )
         # Digits that a table stores as strings are IDs.
         if second and (
             are_texts or profile.is_typed_number or parse_numbers(column).unreadable is not None

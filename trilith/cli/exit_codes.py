@@ -69,7 +69,7 @@ def exit_on_error(subject: str, *, as_json: bool = False) -> Iterator[None]:
         # The problems of a job file start with the file's name.
         message = str(error) if isinstance(error, JobFileError) else f"{subject}: {error}"
         if code is Exit.UNUSABLE:
-            message += "\n--keep-going ignores that limit for one run of train or serve"
+            message += "\n--keep-going ignores that limit for one run of train or serve, or in the job of init"
         fail(message, code, error, as_json=as_json)
     except OSError as error:
         if error.filename is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from contextlib import suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -57,6 +58,10 @@ def init(
         int, typer.Option(min=1, metavar="N", help="With --online, how many items a request shows.")
     ] = 1,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the job file.")] = False,
+    keep_going: Annotated[
+        bool,
+        typer.Option("--keep-going", help="Write a job that skips any number of invalid records."),
+    ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     positive_if: Annotated[
         str | None, _option("--positive-if", "RULE", "The positive labels, such as '>= 4'.")
@@ -166,6 +171,7 @@ def init(
 
     The command infers the format, label, event time, features and model from a sample, and reports each guess.
     It leaves out columns that leak the label, as well as constants and row IDs.
+    It then tries the job on the sample, and writes no job that rejects its records.
     A log without a label, such as purchases, gets a recommender.
     With --online, such a log or a list of items gets a feed, which also trains on what it shows.
 
@@ -181,6 +187,7 @@ def init(
       trilith init clicks.csv --label clicked --online --places 3 && trilith serve job.yaml
     """
     from trilith.base.clock import SystemClock
+    from trilith.base.jit.compilation import on_first_compile
     from trilith.base.redaction import redact_url
     from trilith.cli.terminal.console import make_console
     from trilith.ingest.sources.shop_exports import shop_exports
@@ -189,11 +196,12 @@ def init(
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
     from trilith.tools.init.draft import add_pair_counts, draft_job
-    from trilith.tools.init.drafter import Options, add_training_warnings
+    from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.exploration import add_exploration
     from trilith.tools.init.log_and_catalog import without_catalog
     from trilith.tools.init.text_format import FormatOptions
+    from trilith.tools.init.trial import try_draft
 
     if any("=" not in option for option in kind or ()):
         raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
@@ -245,6 +253,8 @@ def init(
             check_not_input(output, Path(), data, catalog)
         with make_console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
+        if keep_going:
+            draft.sections.setdefault("train", {})["max_unusable"] = None
         name = name or job_text.job_name(data, output.parent, online=online)
         draft = offline = job_text.add_paths(draft, data, output.parent, name)
         if online:
@@ -265,13 +275,17 @@ def init(
                 "--export, --parent, --hidden and --sold-out describe a catalog; give --online, and "
                 "--item or --catalog"
             )
+        notes = list(draft.notes)
+        if not draft.is_catalog:
+            if online:  # a new closed loop has no examples yet, so try a job that reads the data
+                tried = job_text.render_job_file(without_catalog(offline), name, output.name)
+                job = parse_job(tried, file=str(output), folder=output.parent.absolute())
+            output.parent.mkdir(parents=True, exist_ok=True)  # the job's paths start there
+            status = make_console(stderr=True).status("trying the job on a sample", spinner="line")
+            with status, on_first_compile(status.update):
+                summary, notes = try_draft(replace(offline, notes=notes), job, SystemClock())
+            draft = replace(draft, reasons=draft.reasons | {"trial": summary})
         write_output(output, text)
-        if online and not draft.is_catalog:
-            # A new closed loop has no examples yet. To get warnings about the data, check a job that trains only
-            # on that data.
-            text = job_text.render_job_file(without_catalog(offline), name, output.name)
-            job = parse_job(text, file=str(output), folder=output.parent.absolute())
-        notes = list(draft.notes) if draft.is_catalog else add_training_warnings(draft, job)
     store = job_text.store_path(name)
     if (output.parent / store).exists():
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")
@@ -372,6 +386,8 @@ def _print_draft(
         print_line("pairs", reasons["pairs"])
     if "bandit" in sections:
         print_line("bandit", f"{format_settings(sections['bandit'])}: {reasons['bandit']}")
+    if "trial" in reasons:
+        print_line("trial", reasons["trial"])
     if "join" in sections:
         print_line("join", reasons["join"])
     for keyword, _, call in example_commands(draft):
@@ -384,8 +400,6 @@ def _print_draft(
 def _draft_to_json(
     draft: Draft, name: str, output: Path, notes: list[str], command: str
 ) -> dict[str, Any]:
-    from dataclasses import asdict
-
     return {
         "file": str(output),
         "records": len(draft.sample.records),

@@ -276,7 +276,7 @@ def test_feature_kinds_are_inferred(tmp_path):
     }
     assert kinds(draft) == {
         **dict.fromkeys(["user", "shopId", "C7", "no_1_3", "n_visits"], "categorical"),
-        **dict.fromkeys(["price", "n_visits_number", "height", "C7_number"], "numeric"),
+        **dict.fromkeys(["price", "height"], "numeric"),
         **dict.fromkeys(["tags", "title", "genres"], "multi_valued"),
         "picture": "vector",
     }
@@ -305,7 +305,7 @@ HONEST = {
 def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
     draft, _ = draft_from_columns(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
-    assert set(kinds(draft)) == {"user", "price", "read_time_number", *HONEST}
+    assert set(kinds(draft)) == {"user", "price", *HONEST}
     assert any(note.startswith("affinity may leak") for note in draft.notes)
 
 
@@ -353,7 +353,7 @@ def test_count_column_of_an_aggregated_log_becomes_the_weight(tmp_path, name, da
     columns[name] = counts.astype(kind)
     draft, _ = draft_from_columns(tmp_path, columns)
     assert draft.sections["weight"] == {"column": name, "counts": True}
-    assert {*kinds(draft)} == {"ad", "site", "site_number"}
+    assert {*kinds(draft)} == {"ad", "site"}
     assert "pairs" not in add_pair_counts(draft).sections
     assert "weight" not in draft_from_columns(tmp_path, columns, keep=[name])[0].sections
 
@@ -387,10 +387,10 @@ def test_hashes_are_ids_whatever_their_name(tmp_path):
     bits = {"i_brand_l2": 32, "age_level": 48, "price_bucket": 63}
     columns = {name: rng.choice(rng.integers(2**size, size=99), N) for name, size in bits.items()}
     columns["views_bucket"] = columns["price_bucket"] * (rng.random(N) < 0.3)
-    amounts = {"I1": rng.integers(9, size=N), "i_price": columns["i_brand_l2"]}
+    amounts = {"I1": rng.poisson(30, N), "i_price": rng.lognormal(20 + Y).astype(int)}
     inferred = kinds(draft_from_columns(tmp_path, columns | amounts)[0])
     assert {inferred[name] for name in columns} == {"categorical"}
-    assert {inferred[f"{name}_number"] for name in amounts} == {"numeric"}
+    assert {inferred[name] for name in amounts} == {"numeric"}
 
 
 @pytest.mark.parametrize("largest", [999_999_999.0, 1e10, np.inf])

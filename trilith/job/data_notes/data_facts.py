@@ -106,9 +106,10 @@ class DataFacts:
     rejection: SourceError | UnusableDataError | None = None
 
 
-def profile_data(plan: Plan) -> DataFacts:
+def profile_data(plan: Plan, first: int | None = None) -> DataFacts:
     """Sample and profile the data of a plan whose source is open.
 
+    first: Sample only within this many records of a partition, which avoids counting them all.
     Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
     """
     names = plan.source.partitions()
@@ -120,13 +121,13 @@ def profile_data(plan: Plan) -> DataFacts:
     seen = _SampleTotals(plan)
     for name in map(in_file_order, chosen):
         try:
-            length = _partition_length(plan.source, name)
+            length = first or _partition_length(plan.source, name)
         except SourceError as error:
             failure = failure or error
             length = error.offset
         total = None if total is None or length is None else total + length
         for begin, end in sample_spans(length, count):
-            seen.add(_read_sample(plan, name, begin, end))
+            seen.add(read_span(plan, name, begin, end))
     return seen.to_data_facts(len(names), len(chosen), total, failure)
 
 
@@ -161,7 +162,8 @@ def _partition_length(source: Source, partition: str) -> int | None:
     return None if length == BEYOND else length
 
 
-def _read_sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
+def read_span(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
+    """Read a range of a partition's offsets with the reader that training uses."""
     explode, max_jump_s = plan.examples.explode, plan.train.max_jump_s
     reader = StreamReader(
         plan.source,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64, I64
+    from trilith.base.arrays import F64, I64, Bool
 
 # The shares of the label's variance from which a column is suspicious, and from which it is a copy with a
 # few errors. Honest features, such as yesterday's price, explain much more of a numeric label.
@@ -46,6 +46,34 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
     if share >= copied and (is_number or codes.max() <= MOST_VALUES):
         return Leak("it determines the label", is_certain=True)
     return Leak(f"it explains {share:.0%} of the label's variance")
+
+
+def find_list_leak(codes: I64, lengths: I64, labels: F64) -> Leak | None:
+    """Test the lengths of lists, and then the most telling ID of each. `codes` has the IDs of all lists."""
+    is_fitted, residuals = _fitted_half(labels)
+    rows = np.repeat(np.arange(len(lengths)), lengths)
+    effects = np.bincount(codes, residuals[rows]) / (np.bincount(codes, is_fitted[rows]) + 10)
+    highest, lowest = np.zeros((2, len(lengths)))
+    np.maximum.at(highest, rows, effects[codes])
+    np.minimum.at(lowest, rows, effects[codes])
+    leak = find_leak(np.where(lengths, lengths, np.nan), labels, is_number=True)
+    return leak or find_leak((highest + lowest)[~is_fitted], labels[~is_fitted], is_number=True)
+
+
+def find_vector_leak(vectors: F64, labels: F64) -> Leak | None:
+    """Test a linear combination of the components that are most correlated with the label."""
+    is_fitted, residuals = _fitted_half(labels)
+    scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + 1e-30)
+    best = scaled[:, np.argsort(-np.abs(residuals @ scaled))[:16]]
+    scores = best @ np.linalg.lstsq(best[is_fitted], residuals[is_fitted], rcond=None)[0]
+    return find_leak(scores[~is_fitted], labels[~is_fitted], is_number=True)
+
+
+def _fitted_half(labels: F64) -> tuple[Bool, F64]:
+    """Return a mask of half of the rows, and their centered labels. The other rows test a fit, and get 0."""
+    is_fitted = (np.random.default_rng(0).random(len(labels)) < 0.5) & ~np.isnan(labels)
+    mean = labels[is_fitted].sum() / max(is_fitted.sum(), 1)
+    return is_fitted, np.where(is_fitted, labels - mean, 0)
 
 
 def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:

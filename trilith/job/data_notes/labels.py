@@ -10,6 +10,13 @@ import numpy as np
 
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
+from trilith.job.data_notes.label_leakage import (
+    Leak,
+    find_leak,
+    find_list_leak,
+    find_vector_leak,
+    sorted_codes,
+)
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -17,12 +24,15 @@ from trilith.model.errors import FeatureError
 from trilith.model.features import Numeric, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
+from trilith.model.features.vector import Vector
+from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     import pyarrow as pa
 
+    from trilith.base.arrays import F64
     from trilith.job.data_notes.preview import DataPreview
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.columns.numbers import NumericColumn
@@ -49,11 +59,7 @@ def check_label_leaks(preview: DataPreview) -> Iterator[str]:
 
 
 def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str, str]]:
-    """Yield each column of single IDs or numbers that gives away a label, and the warning about it."""
-    # A model on a table has no preview, so it does not need these modules.
-    from trilith.job.data_notes.label_leakage import find_leak
-    from trilith.model.recommender.events import EventWeights
-
+    """Yield each column that gives away a label, and the warning about it."""
     rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
     rows.encodings = spec.encodings
     if rows.size < _LEAST_EXAMPLES or isinstance(spec.label, EventWeights):
@@ -63,19 +69,25 @@ def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator
     unchecked = {*rows.names} - {*_label_columns(spec)}
     for feature in spec.features.features:
         for column in unchecked.intersection(feature.columns[:1]):
-            if feature.reads == "number":
-                values = read_numbers(feature, column, rows).values
-            elif isinstance(feature, ValueFeature) and not feature.has_many:
-                fids, _ = feature.fids_and_values(rows)
-                values = np.where(is_missing(fids), np.nan, fids.astype(np.uint32))
-            else:
-                continue
-            leaks = (
-                find_leak(values, own, is_number=feature.reads == "number") for own in labels.T
-            )
+            leaks = (_find_feature_leak(feature, rows, own) for own in labels.T)
             if leak := next(filter(None, leaks), None):
                 unchecked.remove(column)
                 yield column, leak.warning(column)
+
+
+def _find_feature_leak(feature: Feature, rows: InputRows, labels: F64) -> Leak | None:
+    if isinstance(feature, Vector):
+        return find_vector_leak(np.nan_to_num(feature.extract(rows)).astype(np.float64), labels)
+    if feature.reads == "number":
+        values = read_numbers(feature, feature.columns[0], rows).values
+        return find_leak(values, labels, is_number=True)
+    if not isinstance(feature, ValueFeature):
+        return None
+    ids = feature.extract(rows, {})
+    values = np.where(is_missing(ids.fids), np.nan, ids.fids.astype(np.uint32))
+    if feature.has_many:
+        return find_list_leak(sorted_codes(values), ids.lengths, labels)
+    return find_leak(values, labels, is_number=False)
 
 
 def read_numbers(feature: Feature, column: str, rows: InputRows) -> NumericColumn:

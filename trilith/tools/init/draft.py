@@ -281,7 +281,7 @@ class _LabelDrafter(Drafter):
                 features += (
                     [infer_feature(column, kind=kind)]
                     if kind
-                    else infer_features(column, self._columns)
+                    else infer_features(column, self._columns, label.target)
                 )
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.base.errors import SpecError
-from trilith.ingest.errors import SourceError
-from trilith.job.data_notes.notes import collect_data_warnings, merge_warnings
-from trilith.job.planner import resolve_plan
-from trilith.job.schema.event_source import FilesSource
 from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
@@ -29,7 +24,6 @@ from trilith.tools.init.text_format import FormatOptions
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.job.schema.job_file import LoadedJob
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
@@ -131,23 +125,6 @@ class Draft:
     oldest_us: int | None = None
     is_catalog: bool = False
     data: str | None = None
-
-
-def add_training_warnings(draft: Draft, job: LoadedJob) -> list[str]:
-    """Return a draft's notes, followed by the other warnings that `train` will give for its job."""
-    source = job.settings.source
-    is_sorted = isinstance(source, FilesSource) and source.order_by is not None
-    if isinstance(source, FilesSource) and is_sorted and not draft.sample.is_complete:
-        source = source.model_copy(update={"order_by": None})  # sorting would load the whole file
-        job = replace(job, settings=job.settings.model_copy(update={"source": source}))
-    try:
-        plan = resolve_plan(job)
-    except (SourceError, SpecError) as error:
-        return [*draft.notes, f"training will fail: {error}"]
-    warnings = [*plan.warnings, *collect_data_warnings(job, plan.examples, plan.source)]
-    return merge_warnings(
-        draft.notes, (note for note in warnings if not (is_sorted and "source.order_by" in note))
-    )
 
 
 class Drafter:

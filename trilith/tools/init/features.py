@@ -13,6 +13,7 @@ from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
+from trilith.tools.init.integers import EXACT, supported_kinds
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -29,8 +30,7 @@ MEASURES = word_set(
     "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена age count minutes duration weight"
 )
 _FEW = 24
-# A numeric input is a float32, which confuses integers above the first limit, and is clipped near the second.
-_EXACT, _HUGE = 2**24, 2**46
+_HUGE = 2**46  # a numeric input is clipped near this size
 # Ends the reason for a kind that the data does not decide.
 UNSURE = "; a guess, which --kind overrides"
 
@@ -105,20 +105,18 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
 
 
 def infer_features(
-    column: ColumnProfile, taken: Container[str], *, may_recur: bool = False
+    column: ColumnProfile, taken: Container[str], labels: F64 | None, *, may_recur: bool = False
 ) -> list[Feature]:
-    """Return a column's features. Integers may be IDs or quantities, so they are both, and training weighs them.
-
-    taken: The names in use. may_recur: Whether values that are unique in the sample may be IDs.
-    """
+    """Return a column's features. Integers get each kind of supported_kinds(). `taken` has the names in use."""
     feature = infer_feature(column)
     if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
         return [feature]
     ids, number = (infer_feature(column, kind=kind).entry for kind in ("categorical", "numeric"))
-    # Embeddings of rare values only add noise, and pair counts already tell numbers below 512 apart.
-    largest = np.nanmax(np.abs(column.amounts))
-    if not may_recur and largest < _EXACT and column.counts.mean() < (20 if largest < 512 else 2):
-        return [Feature(number, "integers that rarely recur")]
+    kinds = supported_kinds(column.amounts, labels, may_recur=may_recur)
+    if kinds == ["numeric"]:
+        return [Feature(number, "integers that behave like quantities")]
+    if kinds == ["categorical"] and not column.number_format:  # a unit shows a quantity
+        return [Feature(ids, f"{len(column.values):,} values")]
     name = f"{ids['name']}_number"
     while name in taken:
         name += "_"
@@ -211,7 +209,7 @@ def _evident_kind(column: ColumnProfile) -> tuple[str, str] | None:
 def _guess_integer_kind(column: ColumnProfile) -> tuple[str, str]:
     if column.name_has_any_word(MEASURES):
         return "numeric", "quantities"
-    if len(column.values) > _FEW and np.nanmedian(np.abs(np.asarray(column.amounts))) < _EXACT:
+    if len(column.values) > _FEW and np.nanmedian(np.abs(np.asarray(column.amounts))) < EXACT:
         return "numeric", f"integers{UNSURE}"
     doubt = UNSURE if pt.is_floating(column.column.type) else ""
     return "categorical", f"{len(column.values):,} values{doubt}"

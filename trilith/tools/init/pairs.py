@@ -67,13 +67,13 @@ def select_feature_crosses(
     if all_fit:
         return {"boundaries": boundaries} if boundaries else "auto"
     pairs = _best_feature_crosses(
-        [entry["name"] for entry in entries], groups, _rank_labels(labels[rows])
+        [entry["name"] for entry in entries], groups, rank_labels(labels[rows])
     )
     boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
     return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
 
 
-def _rank_labels(labels: F64) -> F64:
+def rank_labels(labels: F64) -> F64:
     """Return numeric labels as their ranks, so that no outlier decides. Binary labels stay as they are."""
     ordered = np.sort(labels[np.isfinite(labels)])
     if np.isin(ordered, (0, 1)).all():
@@ -104,8 +104,7 @@ def _best_feature_crosses(
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
     residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
     promise = {
-        name: (_error_reduction(codes, residuals), _entropy(codes))
-        for name, codes in groups.items()
+        name: (error_reduction(codes, residuals), _entropy(codes)) for name, codes in groups.items()
     }
     ranked = sorted(groups, key=promise.__getitem__, reverse=True)[:_MOST_FEATURES]
     for name in 3 * [name for name in ranked if promise[name][0]]:  # backfit an additive model
@@ -117,13 +116,13 @@ def _best_feature_crosses(
         return keys if keys.max() < len(keys) else _renumber(keys)
 
     gains = {
-        pair: _error_reduction(cross_groups(pair), residuals) for pair in combinations(ranked, 2)
+        pair: error_reduction(cross_groups(pair), residuals) for pair in combinations(ranked, 2)
     }
     chosen: list[tuple[str, str]] = []
     # Each choice lowers the gains of similar pairs, so the best gain is measured again before it is trusted.
     while any(gains.values()) and len(chosen) < MOST_PAIRS:
         best = max(gains, key=gains.__getitem__)
-        gains[best] = _error_reduction(cross_groups(best), residuals)
+        gains[best] = error_reduction(cross_groups(best), residuals)
         if gains[best] == max(gains.values()) > 0:
             chosen.append(best)
             residuals, gains[best] = _subtract_group_means(cross_groups(best), residuals), 0
@@ -153,7 +152,7 @@ def _renumber(keys: I64) -> I64:
     return numbers
 
 
-def _error_reduction(groups: I64, residuals: F64) -> float:
+def error_reduction(groups: I64, residuals: F64) -> float:
     """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it."""
     squared = residuals**2
     counts, sums, squares = (np.bincount(groups, weights) for weights in (None, residuals, squared))

@@ -1,0 +1,189 @@
+"""Try a drafted job before it is written: read a sample, train on most of it, and score the rest frozen."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.engine.engine import Engine
+from trilith.ingest.errors import UnusableDataError
+from trilith.ingest.sources.memory import MemorySource
+from trilith.job.data_notes.data_facts import profile_data, read_span
+from trilith.job.data_notes.notes import check_values, merge_warnings
+from trilith.job.planner import resolve_plan
+from trilith.job.schema.event_source import FilesSource
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.features import FidFeature, Numeric
+from trilith.model.features.entries import is_missing
+from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import equal_run_bounds
+from trilith.model.features.vector import Vector
+from trilith.tools.init.errors import InitError
+from trilith.worker.metrics.verdict import assess_job_quality
+from trilith.worker.stream.preparation import prepare_batches
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.tools.init.drafter import Draft
+
+# These limits on the examples, and on their IDs and numbers in total, keep a trial to a few seconds.
+_MOST_EXAMPLES, _MOST_VALUES = 25_000, 3_000_000
+_FEWEST_EXAMPLES, _TRAINED_SHARE = 100, 0.8
+# The speed of a job is reported from this many IDs and numbers per example.
+_WIDE = 500
+
+
+class Trial(NamedTuple):
+    """The result of a trial in one sentence, and all warnings about the job."""
+
+    summary: str
+    notes: list[str]
+
+
+def try_draft(draft: Draft, job: LoadedJob, clock: Clock) -> Trial:
+    """Run a draft's job on its sample. Raises InitError or UnusableDataError if the job rejects its records."""
+    sample, is_sorted = draft.sample, "order_by" in draft.sections["source"]
+    source = job.settings.source
+    if isinstance(source, FilesSource) and is_sorted and not sample.is_complete:
+        job = job.with_source(source.model_copy(update={"order_by": None}))  # it loads all records
+    plan = resolve_plan(job)
+    features, explode = plan.examples.features, plan.examples.explode
+    width = features.layout.values_per_example
+    most = min(_MOST_EXAMPLES, _MOST_VALUES // width)
+    if explode is not None:
+        most = int(most / max(explode.sizes(sample.records).mean(), 1)) + 1
+    spread = sample.records[:: -(-len(sample.records) // most)]
+    examples = spread if explode is None else explode.explode(spread).columns
+    notes = [*plan.warnings, *_check_features(features, examples)]
+    # Records that are not sorted yet would be rejected as too far ahead.
+    unlimited = replace(plan, train=replace(plan.train, max_jump_s=None))
+    first = None if sample.is_complete else len(sample.records)
+    facts = profile_data(unlimited if is_sorted else plan, first)
+    if isinstance(facts.rejection, UnusableDataError):
+        raise facts.rejection
+    notes += merge_warnings([*check_values(plan.examples, [examples])], facts.notes)
+    notes = [_with_flag(note) for note in notes if not (is_sorted and "source.order_by" in note)]
+    if any(feature.entry["kind"] == "text" for feature in draft.features):
+        trial = Trial("the job was not trained, because its text encoder needs a download", [])
+    else:
+        trial = _train_and_score(unlimited, _in_training_order(plan, sample.records)[:most], clock)
+    return Trial(trial.summary, merge_warnings(draft.notes, [*notes, *trial.notes]))
+
+
+def _with_flag(note: str) -> str:
+    column, is_leak, _ = note.partition(" may leak the label")
+    flag = f"leave it out with --drop {shlex.quote(column)}"
+    return note.replace("leave it out", flag) if is_leak else note
+
+
+def _check_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator[str]:
+    """Yield a warning about the features whose IDs do not recur. Raises InitError for mostly rejected ones."""
+    rejected, unique = {}, []
+    for feature in spec.input_features:
+        rows = InputRows(examples, np.zeros(len(examples), np.int64), spec.missing)
+        if not (feature.columns and all(column in rows for column in feature.columns)):
+            continue
+        flag = f"--drop {shlex.quote(feature.columns[0])}"
+        if isinstance(feature, FidFeature):
+            fids = feature.extract(rows, {}).fids
+            fids = fids[~is_missing(fids)]
+            if len(pa.array(fids).unique()) > max(0.99 * len(fids), _FEWEST_EXAMPLES):
+                unique.append(flag)
+        elif isinstance(feature, Numeric | Vector):
+            feature.extract(rows)
+        if 2 * len(rows.rejections) > rows.size:
+            rejected[flag] = next(iter(rows.rejections.values())).reason
+    if rejected:
+        raise InitError(
+            f"the job would reject most records: {'; '.join(rejected.values())}. "
+            f"Give --kind COLUMN=KIND, or {' '.join(rejected)}"
+        )
+    if unique:
+        yield (
+            f"some features hardly ever repeat a value in {len(examples):,} sampled examples, so they "
+            f"teach nothing; unless their values recur in more data, give {' '.join(unique)}"
+        )
+
+
+def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
+    """Sort records by their time, if they have one. If the job may shuffle, ties are shuffled as whole slates."""
+    features, time = plan.examples.features, plan.examples.event_time
+    keys = np.arange(len(records))
+    if plan.shuffles:
+        if features.slate_columns:
+            keys = np.unique(features.slate_keys(records), return_inverse=True)[1]
+        keys = np.random.default_rng(plan.train.seed).permutation(len(records))[keys]
+    times = np.zeros_like(keys)
+    if isinstance(time, EventTimeSpec):
+        rows = InputRows(records, times, features.missing)
+        times = time.extract(rows)
+        return records.take(np.setdiff1d(np.lexsort((keys, times)), [*rows.rejections], True))
+    return records.take(np.lexsort((keys, times)))
+
+
+def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial:
+    table, has_labels = pa.Table.from_batches([records]), plan.train.metrics.has_labels
+    trained = round(_TRAINED_SHARE * len(table)) if has_labels else len(table)
+    # A part of the sample may have more than its share of the invalid records.
+    engine = Engine(replace(plan, train=replace(plan.train, max_unusable=None)), clock)
+    marks: list[tuple[float, int]] = []
+    engine.train(
+        MemorySource(table[:trained], table.column_names),
+        lambda: marks.append((clock.monotonic_s(), engine.ledger.examples)),
+        passes=1,
+    )
+    summary, notes = f"trained on {engine.ledger.examples:,} examples", []
+    if (width := plan.examples.features.layout.values_per_example) >= _WIDE and len(marks) > 2:
+        seconds, count = np.subtract(marks[-1], marks[0])  # the first batch loads the kernels
+        notes.append(
+            f"an example has about {width:,} inputs, so the trial trained only {count / seconds:,.0f} "
+            "examples per second; for more speed, --drop columns"
+            + (", or remove `statistics` from the job" if plan.examples.features.statistics else "")
+        )
+    if not has_labels:  # a recommender predicts each event before it trains on it
+        return Trial(f"{summary}. {assess_job_quality(engine.ledger.metrics).text}", notes)
+    held_out = replace(plan, source=MemorySource(table[trained:], table.column_names))
+    score = _score_frozen(engine, held_out, len(table) - trained)
+    return Trial(f"{summary}; {score.summary}", notes + score.notes)
+
+
+def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
+    """Compare a model with the mean of its training labels, on the records of a plan."""
+    stream, parts = read_span(plan, plan.source.partitions()[0], 0, records), [np.empty((3, 0))]
+    for prepared in prepare_batches(stream, plan.examples, engine.clock):
+        if (batch := prepared.batch).size:
+            slates = equal_run_bounds(prepared.records.slate_starts.view(np.uint64))
+            scores = engine.predictor.predict_examples(batch, slates).probabilities
+            weights = np.ones(batch.size) if batch.weights is None else batch.weights
+            parts.append(np.array([batch.labels, scores, weights], np.float64))
+    labels, scores, weights = np.hstack(parts)
+    if len(labels) < _FEWEST_EXAMPLES:
+        return Trial("too few remain for a test", [])
+    both = np.array([scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)])
+    name, losses = "mean squared error", (both - labels) ** 2
+    if not plan.examples.label.loss.of_numbers:
+        both = both.clip(1e-7, 1 - 1e-7)
+        name, losses = "log loss", -labels * np.log(both) - (1 - labels) * np.log1p(-both)
+    losses *= weights / weights.mean()
+    loss, constant = losses.mean(axis=1)
+    margin = 2 * np.std(losses[0] - losses[1]) / np.sqrt(len(labels))
+    notes = []
+    if loss > constant - margin:
+        rating = "worse than" if loss > constant + margin else "not clearly better than"
+        notes.append(
+            f"the trial's model is {rating} a constant; more records may help, but check the guesses "
+            "above, which --label, --time, --keep and --kind correct"
+        )
+    elif loss < 0.2 * constant and name == "log loss":
+        notes.append("the trial's model is nearly perfect; --drop columns that requests will lack")
+    summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
+    return Trial(summary, notes)
