@@ -290,11 +290,12 @@ def test_a_slow_append_may_use_the_time_of_its_transaction(cluster, monkeypatch)
         ({"enable.idempotence": "false", "acks": "1", "retries": "0", "max.in.flight": "9"}, 60),
     ],
 )
-def test_valid_settings_keep_transactions(cluster, monkeypatch, settings, timeout_s):
+def test_valid_settings_keep_transactions(cluster, monkeypatch, caplog, settings, timeout_s):
     coordinator = SlowCoordinator(monkeypatch)
     sink = KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
     sink.append(records(0, 1), 1)
     assert (coordinator.commits, sink._timeout_s) == (1, timeout_s)
+    assert (f"override the settings {', '.join(settings)}" in caplog.text) == ("acks" in settings)
 
 
 def test_sink_starts_while_messages_are_being_deleted(cluster: MockCluster) -> None:

@@ -87,6 +87,8 @@ class KafkaSink:
         self._timeout_s = topic.transaction_timeouts()["transaction.timeout.ms"] / 1000
         idempotence = str(topic.settings.get("enable.idempotence")).lower()
         self._allows_duplicates = idempotence in ("false", "f", "0")
+        if overridden := ", ".join(filter(_FIXED.fullmatch, topic.settings)):
+            logger.warning("transactions on %s override the settings %s", topic.topic, overridden)
         # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
