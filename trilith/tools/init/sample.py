@@ -14,6 +14,7 @@ from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
 from trilith.ingest.sources.file_source import natural_key
+from trilith.ingest.sources.libsvm import LibsvmReader
 from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
@@ -32,6 +33,7 @@ from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import (
     FormatOptions,
+    Inferred,
     infer_separators,
     infer_text_settings,
     to_plain_numbers,
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
 # The most values (records times columns) that the sample keeps, and the most that sampling parses.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS, _FILES = 130_000, 12
+_LINE_VALUES = 300  # the assumed width of a libsvm line, until its columns are known
 # A file is normally sampled in many short runs of records, so that the sample is representative even of a sorted file.
 #
 # _LONG_RUNS: The number of runs in a file too long to parse whole. It is small, because each run may rescan the file.
@@ -102,8 +105,16 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key), _FILES)
     ]
     first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
-    settings, names = infer_settings(first, options)
-    notes = []
+    settings, names, notes = infer_settings(first, options)
+    section = source_section(**settings, path=path)
+    size = sum(file.filesystem.size(file.path) or 0 for file in chosen)
+    can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
+    lines = make_reader(section, ReadOptions(["line"], are_final=True))
+    if isinstance(lines, LibsvmReader):
+        # An index may first occur anywhere, so lines from across the data decide the columns.
+        reads = [partial(lines.read, file) for file in chosen]
+        sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
+        names = lines.choose_columns(sample.records["line"])
     if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
         shown = ", ".join(name or "(unnamed)" for name in unusable)
         notes.append(f"columns without a unique name are left out: {shown}")
@@ -111,7 +122,6 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     if not names:
         raise InitError("the file has no named columns; give --no-header or --columns")
     wanted = list(dict.fromkeys([*names, *hive_partition_values(first.path)]))
-    section = source_section(**settings, path=path)
     reader = ConstantColumnsReader(
         make_reader(section, ReadOptions(wanted, are_final=True)), wanted
     )
@@ -119,8 +129,6 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     if others := [file.partition for file in chosen if file not in alike]:
         notes.append(f"files with other columns are not sampled: {', '.join(others)}")
     reads = [partial(reader.read, file) for file in alike]
-    size = sum(file.filesystem.size(file.path) or 0 for file in alike)
-    can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
     sample = _read_sample(settings, reads, len(files), len(wanted), can_count=can_count)
     if settings["format"] in ("csv", "tsv"):
         marks = infer_separators(first, sample.records, section.delimiter)
@@ -151,21 +159,20 @@ def _data_files(path: str) -> list[DataFile]:
     return [file for file in files if file.format_suffix == kind]
 
 
-def infer_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
-    """Return the source settings of a file, and its column names."""
+def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
+    """Return the source settings of a file, its column names, and notes for the user."""
     kind, named = options.format or format_by_signature(file), format_by_suffix(file)
     if kind is None and named is not None and FILE_FORMATS[named].signature is None:
         kind = named
-    settings: dict[str, Any] = {"format": kind}
-    names: list[str] = []
-    if kind is None or kind in _TEXT_FORMATS:
-        try:
-            settings, names = infer_text_settings(file, options)
-        except LookupError as error:
-            if options.encoding is None:
-                raise
-            raise InitError(f"{error}; give an --encoding such as utf-8 or cp1252") from error
-    return settings, names or list(all_columns_reader(file, settings["format"]).columns(file))
+    is_delimited = kind in ("libsvm", "libffm") and (options.delimiter or options.columns)
+    if kind not in (None, *_TEXT_FORMATS) and not is_delimited:
+        return {"format": kind}, list(all_columns_reader(file, kind).columns(file)), []
+    try:
+        return infer_text_settings(file, options)
+    except LookupError as error:
+        if options.encoding is None:
+            raise
+        raise InitError(f"{error}; give an --encoding such as utf-8 or cp1252") from error
 
 
 def _read_sample(

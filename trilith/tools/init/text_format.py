@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.click_logs import CRITEO_COLUMNS
 from trilith.ingest.sources.content import BrokenStreamError, TextContent
+from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.sources.quoting import required_fields
 from trilith.ingest.stream.events import EventChunk
@@ -42,6 +43,11 @@ _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
 # An object or an array of objects, which may follow a few comments.
 _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
+_NAME = re.compile(f"(?i)({'|'.join(ID_WORDS | ITEM_WORDS)}|name|title|url){{1,3}}")
+_DIGITS = re.compile(r"(?i)[\da-f]{8}[\da-f-]*|\d+")  # the part that varies among IDs or times
+# A label, a weight and a tag, and then features after a bar, with or without a namespace.
+_VW = re.compile(r"(?m)^(-?\d[\d.:]* )+('\S+ ?|\w+(?=\|.* \w+:))?\|(\w\S* +[^\s|]| \S+ [^|\n]+$)")
+Inferred = tuple[dict[str, Any], list[str], list[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +61,8 @@ class FormatOptions:
     encoding: str | None = None
 
 
-def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
-    """Return the source settings of a text file, and its column names if it is delimited.
+def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
+    """Return the source settings of a text file, its column names, and notes for the user.
 
     Options that are None are inferred. Raises InitError, or SourceError if the file is not text.
     """
@@ -65,7 +71,12 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[st
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
-        return {"format": "jsonl"}, []
+        return {"format": "jsonl"}, list(JsonLinesReader().columns(file)), []
+    if not (kind or delimiter) and len(_VW.findall(text)) > text.count("\n") / 2:
+        raise InitError(
+            "Trilith does not read Vowpal Wabbit's format; convert the file to JSON lines, with a "
+            "member for the label and for each namespace. If it is delimited text, give --delimiter"
+        )
     delimiter = delimiter or ("\t" if kind == "tsv" else _infer_delimiter(text))
     settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}
     if delimiter not in ("\t", ","):
@@ -89,7 +100,7 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[st
     has_header = _is_header(first, body)
     if not has_header and options.header is not False and (names := _pad_header(lines[0], rows)):
         settings["columns"] = names
-    elif not (has_header if options.header is None else options.header):
+    elif (has_header if options.header is None else options.header) is False:
         settings |= {"header": False, "columns": _default_column_names([first, *body])}
     elif columns is None and all(map(_TYPED.fullmatch, first)):
         settings["typed_header"] = True
@@ -98,7 +109,9 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> tuple[dict[st
         if len(columns) != width:
             raise InitError(f"--columns has {len(columns)} names, but records have {width} fields")
         settings["columns"] = list(columns)
-    return settings, settings.get("columns", first)
+    note = "the first line is read as a header; if it is a record, give --no-header"
+    is_unsure = has_header is None and options.header is None
+    return settings, settings.get("columns", first), [note] if is_unsure else []
 
 
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
@@ -139,9 +152,8 @@ def _contains(column: Column, pattern: str) -> bool:
 
 def _normalize_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
     chunk = EventChunk(Span("", 0, len(records)), np.arange(len(records)), records)
-    return (
-        NumberNormalizer(records.schema.names, NumberSeparators(**marks)).normalize(chunk).columns
-    )
+    normalizer = NumberNormalizer(records.schema.names, NumberSeparators(**marks))
+    return normalizer.normalize(chunk).columns
 
 
 def _is_numeric(column: Column) -> bool:
@@ -165,9 +177,8 @@ def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
         if invalid > valid:
             read_as = "latin-1" if "\ufffd" in data.decode("cp1252", "replace") else "cp1252"
     text = data[:_CHARS].decode(read_as, "replace")
-    return text if len(data) <= _CHARS else text[
-        : text.rfind("\n") + 1
-    ] or text, encoding or read_as
+    end = len(text) if len(data) <= _CHARS else text.rfind("\n") + 1
+    return text[:end] or text, encoding or read_as
 
 
 def _split_rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[str]]:
@@ -235,23 +246,21 @@ def _infer_delimiter(text: str) -> str:
     )
 
 
-def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
-    """Return whether the first row differs in kind from the rows below it."""
+def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool | None:
+    """Return whether the first row differs in kind from the rows below it, or None without evidence."""
+    verdict: bool | None = any(_NAME.fullmatch(re.sub(r"[\W_]", "", c)) for c in first) or None
     if len(first) == 1 and not all(_NUMBER.fullmatch(row[0]) for row in body):
-        known = "|".join(ID_WORDS | ITEM_WORDS | {"name", "title", "url"})
-        return bool(re.fullmatch(f"({known}){{1,3}}", re.sub(r"[\W_]", "", first[0].lower())))
-    is_data = False
+        return bool(verdict)
     for at, cell in enumerate(first):
-        below = [row[at] for row in body if row[at]]
         if not cell or cell in USUAL:
             continue
-        if cell in below or _NUMBER.fullmatch(cell):
-            is_data = True
-            continue
-        is_word = cell != "NA" and any(map(str.isalpha, cell))
-        if is_word and below and all(_NUMBER.fullmatch(cell) or cell in USUAL for cell in below):
+        below = {_DIGITS.sub("0", row[at]): row[at] for row in body if row[at]}
+        are_numbers = below and all(_NUMBER.fullmatch(v) or v in USUAL for v in below.values())
+        if _NUMBER.fullmatch(cell) or _DIGITS.sub("0", cell) in below:
+            verdict = False
+        elif are_numbers and cell != "NA" and any(map(str.isalpha, cell)):
             return True
-    return not is_data
+    return verdict
 
 
 def _pad_header(line: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -259,9 +268,9 @@ def _pad_header(line: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]
     if not len(line) == len({*line} - {""}) == len(rows[0]) - 1:
         return []
     if not any(row[-1] for row in rows):
-        return [*line, "_empty"] if _is_header(line, rows) else []
+        return [] if _is_header(line, rows) is False else [*line, "_empty"]
     has_row_names = len({row[0] for row in rows}) == len(rows)
-    is_header = has_row_names and _is_header(line, [row[1:] for row in rows])
+    is_header = has_row_names and _is_header(line, [row[1:] for row in rows]) is not False
     return ["_row", *line] if is_header else []
 
 
