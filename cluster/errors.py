@@ -19,6 +19,10 @@ class RunError(ClusterError, OperationalError):
     """A run failed before it finished."""
 
 
+class EventsDownError(RunError):
+    """A job's events service did not return before its deadline."""
+
+
 class UnsavedError(RunError):
     """A run could not save its last updates. The next run trains again on the unsaved records."""
 

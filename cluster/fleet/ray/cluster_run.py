@@ -10,7 +10,7 @@ from ray.exceptions import RayError
 
 from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.base.units import AddressMessage
-from trilith.cluster.errors import ReplacedError, RunError, UnsavedError
+from trilith.cluster.errors import EventsDownError, ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.calls import call_actor
 from trilith.cluster.fleet.ray.ending import kill_run
@@ -85,7 +85,7 @@ class ClusterRun:
         """Report progress until `stop` is set, the job is stopped or, unless `hold`, the stream ends.
 
         Returns the last status. Raises the job's startup error, ReplacedError if another command took the job
-        over, or RunError if the coordinator is gone or, without `hold`, stays unresponsive.
+        over, or RunError if the events service stays down, or the coordinator is gone or, without `hold`, stays unresponsive.
         """
         poll: JobPoll | None = None
         lost_since_s: float | None = None
@@ -114,6 +114,8 @@ class ClusterRun:
                 if self._handle_poll(poll, on_progress) and not hold:
                     self._has_reached_end = poll.failure is None
                     return poll
+                if isinstance(poll.failure, EventsDownError):
+                    raise poll.failure
                 before, examples = examples, poll.progress.examples if poll.progress else -1
                 quiet_polls = quiet_polls + 1 if 0 <= before == examples and not poll.said else 0
             stop.wait(_POLL_S if quiet_polls < _IDLE_POLLS else _IDLE_POLL_S)

@@ -191,7 +191,8 @@ class CoordinatorActor:
         running = self._running
         messages = tuple(self._messages[seen if process == self._process else 0 :])
         if running is None:
-            return JobPoll(self._process, self._step, messages, failure=self._failure)
+            failure = self._failure or self._fleet.restart_failure()
+            return JobPoll(self._process, self._step, messages, failure=failure)
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
@@ -202,7 +203,7 @@ class CoordinatorActor:
             said=messages,
             progress=progress,
             ended=ended,
-            failure=self._failure or _job_failure(coordinator) or self._fleet.restart_failure(),
+            failure=self._failure or self._fleet.restart_failure() or _job_failure(coordinator),
             serving=tuple(beat.status.address for beat in replicas if beat.status.address),
             http=tuple(beat.http_url for beat in replicas if beat.http_url),
             admin=running.admin_address,

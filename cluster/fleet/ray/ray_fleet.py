@@ -12,7 +12,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import is_throttled
-from trilith.cluster.errors import ClusterTooSmallError, ProcessStartError
+from trilith.cluster.errors import ClusterTooSmallError, EventsDownError, ProcessStartError
 from trilith.cluster.fleet.ray.actors import kill_actor, make_member_actor
 from trilith.cluster.fleet.ray.calls import call_actor, submit_call
 from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, describe_requests
@@ -60,6 +60,7 @@ _JOINED_S = 1.0
 _ROUND_S = 0.1
 # A job that trains to the end of its stream fails once so many replacements of a process have failed to start.
 _RESTARTS = 3
+_EVENTS_DOWN_S = 3600.0  # as long as a job outlives Ray's head (cluster/ray.env)
 
 
 class ActorInstance:
@@ -278,8 +279,13 @@ class RayFleet:
         faults = ((member.name, self._watch.actor_fault(member)) for member in self.watched_actors)
         return {name: fault for name, fault in faults if fault is not None}
 
-    def restart_failure(self) -> ProcessStartError | None:
-        """Return the error of a process that has exited, and whose replacements keep failing to start."""
+    def restart_failure(self) -> EventsDownError | ProcessStartError | None:
+        """Return an error if the events service stays down, or a process's replacements keep failing to start."""
+        if any(self._watch.downtime_s(member) >= _EVENTS_DOWN_S for member in self._events):
+            return EventsDownError(
+                "the events service has been down for an hour; mount the disk with events.path on a machine of "
+                "the cluster and repeat the command. If the disk is lost, run trilith stop first"
+            )
         for member in self.watched_actors:
             if member.failed_restarts >= _RESTARTS and member.fault:
                 return ProcessStartError(member.name, member.fault)

@@ -93,6 +93,7 @@ class WatchedActor:
     requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
     where: The machine and PID of its latest process. cause: Why its process has exited, if it is down.
     failed_restarts: How many of its replacements in a row have raised an error while starting.
+    responded_s: When it last responded.
     """
 
     name: str
@@ -112,6 +113,7 @@ class WatchedActor:
     hello_call: ObjectRef | None = field(default=None, repr=False)
     due_s: float = 0.0
     requested_s: float = 0.0
+    responded_s: float = 0.0
     begun_s: float | None = None
     timeout: HangTimeout = field(default_factory=HangTimeout, repr=False)
 
@@ -185,6 +187,10 @@ class ActorWatcher:
         if member.process is None or member.hello_call is None or late_s < _LATE_S:
             return None
         return f"no response for {late_s:.0f} s"
+
+    def downtime_s(self, member: WatchedActor) -> float:
+        """Return how long an actor has been down, counted at most from the start of this watcher."""
+        return 0.0 if member.process else self._polled_s - member.responded_s
 
     def wait_for_change(self, timeout_s: float) -> bool:
         """Wait until a process has started or exited since the last call, or return False. For one thread only."""
@@ -377,6 +383,7 @@ class ActorWatcher:
             self._kill_process(member)
             return
         member.hello_call = member.begun_s = None
+        member.responded_s = self._polled_s
         process: str = getattr(response, "identity", response).process
         with self._changed:
             is_new = member.process != process

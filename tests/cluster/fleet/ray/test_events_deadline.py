@@ -1,0 +1,65 @@
+"""A job's command fails if the events service never returns, and the replicas keep serving."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+from types import SimpleNamespace
+
+import pytest
+import ray
+
+from trilith.base.clock import ManualClock
+from trilith.cluster.errors import EventsDownError
+from trilith.cluster.fleet.ray import cluster_run, ray_fleet, watch
+from trilith.cluster.fleet.ray.events_actor import EventsHello
+from trilith.cluster.fleet.ray.events_place import MachineGoneError
+from trilith.cluster.fleet.ray.report import JobPoll
+from trilith.job.schema.operator_sections import ClusterSection
+
+
+def test_events_service_has_an_hour_to_return_after_each_outage(monkeypatch) -> None:
+    def make_events(_):
+        raise MachineGoneError("ml-1")
+
+    monkeypatch.setattr(ray_fleet, "load_process_counts", lambda: (0, 0))
+    monkeypatch.setattr(ray_fleet.RayFleet, "_new_replicas", lambda *_: [])
+    monkeypatch.setattr(watch, "actor_process", lambda _: None)
+    monkeypatch.setattr(watch.ActorWatcher, "_wait_for_next_round", lambda _: None)
+    monkeypatch.setattr(ray, "get", lambda *_, **__: EventsHello("process", 7))
+    clock = ManualClock()
+    factory = SimpleNamespace(events="ml-1", make_events=make_events, worker_spec=None)
+    fleet = ray_fleet.RayFleet("job", ClusterSection(), factory, None, clock, print)
+    [events] = fleet.watched_actors
+
+    def failure_after(seconds: int) -> Exception | None:
+        for _ in range(seconds):
+            clock.advance_s(1)
+            fleet._watch._supervise_once([events])
+        return fleet.restart_failure()
+
+    # In the first outage, this coordinator has never seen the service.
+    for _ in range(2):
+        assert failure_after(3599) is None
+        assert isinstance(failure_after(1), EventsDownError)
+        fleet._watch._handle_response(events, "hello")
+        assert fleet.restart_failure() is None
+        fleet._watch._handle_exit(events, None, 0.0)
+
+
+@pytest.mark.parametrize("step", [None, "opening the source"])
+def test_serve_fails_at_the_deadline_and_leaves_the_replicas_running(monkeypatch, step) -> None:
+    failure = pickle.loads(pickle.dumps(EventsDownError("down")))  # noqa: S301
+    polls = [JobPoll("process", step, (), failure=failure)]
+    replica = SimpleNamespace(run=0, may_be_serving=True, state={})
+    monkeypatch.setattr(cluster_run, "call_actor", lambda *_, **__: polls.pop())
+    monkeypatch.setattr(cluster_run, "find_replicas", lambda _: [replica])
+    messages = []
+    job = SimpleNamespace(name="job")
+    run = cluster_run.ClusterRun(
+        job, None, 0, attached=False, notify=messages.append, step=print, clock=ManualClock()
+    )
+    with pytest.raises(EventsDownError):
+        run.monitor(threading.Event(), print, hold=True)
+    run.clean_up_after_error(failure)
+    assert messages[-1].startswith("job keeps running")
