@@ -192,6 +192,12 @@ def test_module_that_returns_probabilities_is_reported(tmp_path, caplog, variant
     assert ("ends with a sigmoid" in caplog.text) == warns
 
 
+@pytest.mark.parametrize("generator", ["torch", "python", "numpy"])
+def test_module_that_uses_an_unseeded_generator_is_reported(tmp_path, caplog, generator):
+    predictions(tmp_path, records(50), model=module("NoisyLoss", generator))
+    assert ("numpy.random" in caplog.text) == (generator != "torch")
+
+
 def test_backtest_rejects_only_a_loss_that_needs_slates(tmp_path):
     backtest_plan(shop_job(tmp_path, records(50), model=module("LogLoss", "sum")))
     with pytest.raises(JobFileError, match="without `slates`"):

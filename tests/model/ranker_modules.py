@@ -1,5 +1,8 @@
 """PyTorch modules for tests that have their own loss, a context encoder, or embeddings of several sizes."""
 
+import random
+
+import numpy as np
 import torch
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, softplus
@@ -34,6 +37,12 @@ class Sigmoid(Plain):
         if self.variant == "in eval":
             return logits if self.training else logits.sigmoid()
         return torch.stack([logits.sigmoid()[:, 0]], 1).squeeze()
+
+
+class NoisyLoss(Plain):
+    def loss(self, logits, labels):
+        draws = {"python": random.random, "numpy": np.random.rand, "torch": lambda: torch.rand(())}
+        return log_loss(logits + draws[self.variant](), labels, reduction="sum")
 
 
 class LogLoss(Plain):

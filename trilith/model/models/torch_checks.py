@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 import re
 from contextlib import suppress
 from dataclasses import replace
@@ -59,6 +60,7 @@ def _run_checks(
     spec: ModuleSpec, *, needs_finite: bool = False
 ) -> tuple[ModuleSpec, ModuleSpec | None]:
     torch = import_torch()
+    generators = _unseeded_generator_states()
     with seeded_rng(0), torch.enable_grad():
         module = spec.create_module()
         for parameter in map(torch.detach, module.parameters()):
@@ -74,7 +76,15 @@ def _run_checks(
         trial.check_buffers()
         trial.check_final_sigmoid()
         trial.check_loss()
+        if generators != _unseeded_generator_states():
+            logger.warning(
+                "%s uses random or numpy.random, so its runs differ. Use torch.rand", spec.path
+            )
         return trial.spec, trial.check_context()
+
+
+def _unseeded_generator_states() -> object:
+    return random.getstate(), [np.asarray(part).tobytes() for part in np.random.get_state()]  # noqa: NPY002
 
 
 class _ModuleChecker:
