@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# smoke.sh PYTHON [lowest-direct] [highest]: tests this checkout's wheel with the oldest allowed libraries on PYTHON, which has uv,
-# and with the newest libraries on a second Python, which SMOKE_PYTHON can name. Each takes about five minutes, mostly to compile.
+# smoke.sh PYTHON [lowest-direct] [highest] [deployed]: tests this checkout's wheel with the oldest allowed libraries on PYTHON, which has uv,
+# with the newest libraries on a second Python, which SMOKE_PYTHON can name, and with constraints.txt on the Python of the image and of AWS.
+# Each takes about five minutes, mostly to compile.
 set -euo pipefail
 unset PYTHONDONTWRITEBYTECODE
 python=$(realpath --no-symlinks "$1")
 shift
-[ $# -gt 0 ] || set -- lowest-direct highest
+[ $# -gt 0 ] || set -- lowest-direct highest deployed
 cd "$(dirname "$0")/.."
 root=$PWD
 release=cf08d55
@@ -13,21 +14,22 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$python" -m uv --quiet "$@"; }
 
-# Print the path of another Python version that has Ray. Prefer conda-forge's build, which lacks some of the usual functions.
-second_python() {
-    local versions version
-    versions=$(printf '%s\n' 3.14 3.13 3.12 3.11 | grep -vxF "$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')")
+# Print the path of a Python that has one of the given versions. Prefer conda-forge's build, which lacks some of the usual functions.
+find_python() {
+    local version
     if command -v micromamba >/dev/null; then
-        micromamba create -qy -p "$work/python" --override-channels -c conda-forge "python=${versions::4}" >&2 &&
-            echo "$work/python/bin/python" && return
+        micromamba create -qy -p "$work/python$1" --override-channels -c conda-forge "python=$1" >&2 &&
+            echo "$work/python$1/bin/python" && return
     fi
-    for version in $versions; do
+    for version; do
         "$python" -m uv python find --system "$version" 2>/dev/null && return
     done
-    echo "No second Python was found. Run '$python -m uv python install ${versions::4}', or set SMOKE_PYTHON." >&2
+    echo "Python $1 was not found. Run '$python -m uv python install $1'." >&2
     return 1
 }
-[[ $* != *highest* ]] || second=${SMOKE_PYTHON:-$(second_python)}
+others=$(printf '%s\n' 3.14 3.13 3.12 3.11 | grep -vxF "$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')")
+[[ $* != *highest* ]] || second=${SMOKE_PYTHON:-$(find_python $others)}
+[[ $* != *deployed* ]] || deployed=$(find_python "$(sed -n 's/^ARG BASE=python:\([0-9.]*\).*/\1/p' cluster/deploy/Containerfile)")
 
 # Both commands, a closed loop over HTTP and gRPC with kernels from a folder, hostile clients, a cluster, and the last release's
 # program and stores.
@@ -59,11 +61,16 @@ mkdir "$work/tests"
 tar -c --exclude __pycache__ tests scripts examples docs cluster/ray.env pyproject.toml | tar -x -C "$work/tests"
 
 for resolution; do
-    [ "$resolution" = highest ] && tried=$second || tried=$python
+    libraries=(--resolution "$resolution")
+    case $resolution in
+        highest) tried=$second ;;
+        deployed) tried=$deployed libraries=(--constraints "$root/constraints.txt") ;;
+        *) tried=$python ;;
+    esac
     venv=$work/$resolution
     uv venv --seed --python "$tried" "$venv"
     echo "== $resolution on $("$venv/bin/python" -VV)"
-    uv pip install --python "$venv" --resolution "$resolution" --only-binary :all: -r "$root/pyproject.toml"
+    uv pip install --python "$venv" "${libraries[@]}" --only-binary :all: -r "$root/pyproject.toml"
     "$venv/bin/pip" freeze | tee "$work/libraries.txt" | paste -sd ' '
     uv pip install --python "$venv" --constraints "$work/libraries.txt" hypothesis openapi-spec-validator psutil pytest pytest-timeout
     for wheels in "$work/old" "$work/new"; do

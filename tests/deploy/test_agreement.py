@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import time
 from dataclasses import replace
@@ -232,3 +233,10 @@ def test_ray_pod_is_ready_with_its_replica_or_if_it_needs_none(
         with pytest.raises(SystemExit) as ended:
             exec(f"{script}sys.exit(0)", {})  # noqa: S102
     assert (ended.value.code == 0) == is_ready
+
+
+def test_aws_has_the_python_of_the_image_which_make_smoke_tests() -> None:
+    [version] = re.findall(r"ARG BASE=python:([\d.]+)", (DEPLOY / "Containerfile").read_text())
+    config = (DEPLOY.parent / "config.yaml").read_text()
+    [ubuntu] = re.findall(r"/ubuntu/server/([\d.]+)/", config)
+    assert {"24.04": "3.12"}[ubuntu] == version
