@@ -38,6 +38,7 @@ _CITATION = re.compile(r"(?<![\w/-])(?:\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\((?!https?:)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
+_DECIMAL = re.compile(r"\d+\.\d+")
 _PROGRAMS = {
     "trilith": typer.main.get_command(trilith),
     "ps-admin": typer.main.get_command(ps_admin),
@@ -219,5 +220,26 @@ def test_the_index_lists_every_design_note() -> None:
     assert {note.name for note in NOTES} - listed == set()
 
 
-def test_the_readme_is_short() -> None:
-    assert len(text_of(Path("README.md")).split()) <= 1_200
+def test_the_readme_has_few_topics() -> None:
+    """Limit the topics and not the words, so that shorter sentences cannot make room for another topic."""
+    assert len(anchors(Path("README.md"))) <= 12
+
+
+def test_the_readme_has_few_results_and_each_has_a_command_and_recorded_figures() -> None:
+    section = text_of(Path("README.md")).partition("\n## Results\n")[2].partition("\n## ")[0]
+    _, *rows = (line.split("|")[2:4] for line in section.splitlines() if line.startswith("| "))
+    assert 0 < len(rows) <= 7
+    for result, cell in rows:
+        command = cell.strip("` ").partition(" --")[0]
+        page = "evidence" if command.startswith("experiments") else "benchmarks"
+        sections = re.split(r"\n#+ ", text_of(Path(f"docs/reference/{page}.md")))
+        recorded = "".join(text for text in sections if f"python -m {command}" in text)
+        assert recorded, command
+        assert set(_DECIMAL.findall(result)) <= set(_DECIMAL.findall(recorded)), command
+
+
+def test_every_identifier_in_the_contributing_guide_exists() -> None:
+    source = "\n".join(map(text_of, source_files()))
+    names = re.findall(r"`@?(\w+)(?:\(\))?`", FENCE.sub("", text_of(Path("CONTRIBUTING.md"))))
+    assert names
+    assert {name for name in names if not re.search(rf"{name}\b", source)} == set()

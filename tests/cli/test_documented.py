@@ -52,13 +52,18 @@ _FILE_NAME = re.compile(r"# ([\w-]+\.\w+)\n")
 _ADDRESS = re.compile(r"127\.0\.0\.1:(8\d{3})\b")
 _ROW = re.compile(r"^│ (.+?) +│ +(0\.\d{4})[ │]", re.MULTILINE)
 _TESTED_BY = re.compile(r"<!-- tested by (\S+)::(\w+) -->")
+# This section has its own test, because `make test` runs the README without PyTorch.
+_README_RANKER = re.compile(r"^## Bring your own ranker\n.*?(?=^## )", re.MULTILINE | re.DOTALL)
 _STOP_SERVER: dict[tuple[object, ...], Callable[[], None]] = {}
 _MANUAL = [page for page in PAGES if page.parent.name in ("tutorials", "guides")]
 
 
-def steps(page: Path) -> list[tuple[str, str, str]]:
-    """Return the steps of a page's test: ("file", name, text), ("python", code, shown output) or ("command", line, shown output)."""
-    text = text_of(page)
+def steps(page: Path, text: str | None = None) -> list[tuple[str, str, str]]:
+    """Return the steps of a page's test: ("file", name, text), ("python", code, shown output) or ("command", line, shown output).
+
+    `text` selects a part of the page.
+    """
+    text = text or _README_RANKER.sub("", text_of(page))
     end = 0 if _TESTED_BY.search(text) else first_example_end(page, text)
     found = []
     for match in FENCE.finditer(text):
@@ -205,6 +210,25 @@ def test_the_readme_test_includes_the_client_and_ps_admin() -> None:
     tested = "\n".join(subject for _, subject, _ in steps(Path("README.md")))
     for use in ("client.predict(", "ps-admin snapshot create", "ps-admin failover"):
         assert use in tested
+
+
+def test_the_ranker_of_the_readme_learns_from_its_sequence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("torch", reason="needs the torch extra")
+    [section] = _README_RANKER.findall(text_of(Path("README.md")))
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    for kind, subject, text in steps(Path("README.md"), section):
+        if kind == "file":
+            Path(subject).write_text(text)
+        else:
+            limit = " --max-examples 3000" if subject.startswith("trilith train") else ""
+            printed = run(subject + limit, ExitStack(), monkeypatch)
+    # Only the sequence reveals a user's taste, so a model that ignores it scores 0.5.
+    [gauc] = [value for name, value in _ROW.findall(printed) if "GAUC" in name]
+    assert float(gauc) > 0.6
 
 
 def test_the_readme_has_the_ray_commands_of_the_cluster_config(
