@@ -37,3 +37,9 @@ def test_labels_decide_about_evenly_spread_integers():
     assert kinds(codes, trend) == kinds(codes, 2 * trend**2) == ["numeric"]
     assert kinds(codes, effects) == ["categorical"]
     assert kinds(codes, trend + effects) == ["categorical", "numeric"]
+
+
+def test_codes_in_clusters_stay_ids_without_evidence_from_labels():
+    rng = np.random.default_rng(0)
+    codes = rng.lognormal(10, 2, 300).astype(int)[rng.zipf(1.3, ROWS) % 300]
+    assert "categorical" in kinds(codes, 0)

@@ -37,7 +37,11 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
     density = np.log(counts[1:] / np.diff(values))
     if not (has_trend or is_rare or _z_score(density[1:], density[:-1]) > _DEVIATIONS):
         return ["categorical"]
-    return ["categorical", "numeric"] if has_own_effects else ["numeric"]
+    # The frequencies of codes jump between neighbors. By chance, these terms have a mean of about 1.
+    around = (counts[2:] + counts[:-2]) / 2
+    jumps = (counts[1:-1] - around) ** 2 / (counts[1:-1] + around / 2)
+    has_jumps = not has_trend and np.minimum(jumps, 30).sum() > 2 * len(jumps) + 30
+    return ["categorical", "numeric"] if has_own_effects or has_jumps else ["numeric"]
 
 
 def _are_hashes(values: F64) -> bool:
