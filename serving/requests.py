@@ -293,6 +293,8 @@ def _as_list(value: Any) -> list[Any]:
 
 def _value_error(feature: str, error: Exception, candidate: int | None) -> FeatureValueError:
     advice = "use a UTF-8 string, a number, a bool, a date, or a list of these"
+    if "dict" in str(error):
+        advice += '; send a map of weights as a list, such as ["sports:0.7"]'
     return FeatureValueError(feature, f"{error}; {advice}", candidate)
 
 

@@ -130,7 +130,7 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows) ->
         if name in rows
     )
     if is_shared:
-        return "if they stand for no ID, remove them from the data or with a `computed` column"
+        return "if they stand for no ID, remove them from the data or with a `computed` column, or make a padded list `kind: sequence` with `padding`"
     return (
         "list those that stand for no ID under `missing` in the job file, along with the data's other "
         "markers, such as NULL or NA, because the list replaces the default"
@@ -138,9 +138,10 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows) ->
 
 
 def _count_ids(feature: ValueFeature, rows: InputRows) -> tuple[Any, I64]:
-    """Return the distinct IDs that a feature reads, as strings and without missing values, and their counts."""
+    """Return the distinct IDs that a feature reads, as strings and without padding or missing values, and their counts."""
     fids, values = feature.fids_and_values(rows)
-    present = take_rows(values, np.flatnonzero(~is_missing(fids)))
+    is_read = np.isin(fids, feature.extract(rows, {}).fids) if feature.kind == "sequence" else True
+    present = take_rows(values, np.flatnonzero(is_read & ~is_missing(fids)))
     if not pa.types.is_integer(present.type):
         present = as_strings(present)[0]
     counted: Any = pc.call_function("value_counts", [present])

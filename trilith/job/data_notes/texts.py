@@ -55,14 +55,14 @@ def infer_separator(texts: Sequence[str]) -> str | None:
     for sign in ", ":  # PostgreSQL, Java and Go write lists without quotes
         if any(sign in text for text in texts) and are_bracketed_lists(texts, sign):
             return sign
-    for sign in "|;,^ ":
+    for sign in "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ ":
         if sum(sign in text for text in texts) < max(2, 0.1 * len(texts)):
             continue
         parts = [part.strip() for text in texts for part in text.split(sign)]
-        is_coded = sum(any(map(str.isdigit, part)) for part in parts) > 0.9 * len(parts)
+        is_coded = sum(bool(re.search(r"(?i)\d|^\W?pad\W?$", p)) for p in parts) > 0.9 * len(parts)
         is_prose = sign in ", " and not is_coded and any(" " in text for text in texts)
         ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in {*parts}}
-        if not is_prose and (sign == "|" or len(ids) < 0.7 * len(parts)):
+        if not is_prose and (sign not in ";,^ " or len(ids) < 0.7 * len(parts)):
             # With a separator, training would reject objects as malformed lists.
             return None if parse_bracketed_list(texts[0], sign) is None else sign
     return None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,6 +20,7 @@ import pyarrow.compute as pc
 
 from trilith.model.columns.arrow import ListColumn, as_lists, text_buffers
 from trilith.model.columns.canonical import as_string
+from trilith.model.columns.plain_values import column_to_strings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -94,6 +96,26 @@ def parse_lists(
     if not perhaps.any():
         return None
     return _parse_lists(column, separator, perhaps, in_lists=in_lists)
+
+
+def expand_maps(column: Column) -> Column:
+    """Replace maps, structs and strings such as '{"sports": 0.7}' by lists such as ["sports:0.7"]."""
+    lists = as_lists(column)
+    has_braces = pa.types.is_string(lists.values.type) and b"{" in _column_bytes(lists.values)
+    if not (has_braces or isinstance(column.type, pa.MapType | pa.StructType)):
+        return column
+    rows = [_map_entries(text or "") for text in column_to_strings(lists.values)]
+    entries = as_lists(pa.array(rows, pa.list_(pa.string())))
+    return ListColumn(entries.offsets[lists.offsets], entries.values).column
+
+
+def _map_entries(text: str) -> list[bytes]:
+    """Return the entries of a JSON or Python map that are not null. Any other string is one entry."""
+    for read in (json.loads, ast.literal_eval):
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            if isinstance(weights := read(text), dict):
+                return [f"{k}:{v}".encode() for k, v in weights.items() if v is not None]
+    return [text.encode()]
 
 
 def _column_bytes(column: Column) -> bytes:

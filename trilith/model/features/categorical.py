@@ -12,7 +12,7 @@ import pyarrow.types as pt
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import as_lists, is_list
-from trilith.model.columns.list_parsing import NO_LIST, WEIGHTED_ID, split_values
+from trilith.model.columns.list_parsing import NO_LIST, WEIGHTED_ID, expand_maps, split_values
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import to_identifiers
 from trilith.model.errors import FeatureError
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 # As for numeric inputs, the squares of weights must fit into float32.
 _LARGEST_WEIGHT = 1e12
+_NESTED = "is a list of lists; flatten it, or give each inner position a column of its own"
 _RawId = Annotated[int, bounded(ge=-(1 << 63), lt=1 << 64)] | str
 
 
@@ -108,7 +109,7 @@ class MultiValued(ValueFeature):
     weights: Name | None = key(
         "Column with one number per ID, which multiplies its embedding. `mean` then divides by the sum of "
         "the absolute weights, and `sqrtn` by the root of the sum of their squares. If null, all are 1. "
-        "If it is the feature's own column, the entries are written as `sports:0.7`.",
+        "If it is the feature's own column, the entries are written as `sports:0.7`, or the column holds maps.",
         "tag_scores",
         default=None,
     )
@@ -161,10 +162,11 @@ class MultiValued(ValueFeature):
     def _extract_values(self, rows: InputRows) -> tuple[U64, Column, I64]:
         """Return the feature IDs of all values, the values, and the row offsets (int64[n + 1])."""
         column = rows.column(self.name, self.column)
-        lists = as_lists(column)
+        lists = as_lists(expand_maps(column) if self.weights == self.column else column)
         values, failed = to_identifiers(lists.values)
         if failed is not None:
-            self._reject_rows(rows, self.column, lists.offsets, failed, NOT_TEXT)
+            problem = _NESTED if is_list(lists.values.type) else NOT_TEXT
+            self._reject_rows(rows, self.column, lists.offsets, failed, problem)
         values, offsets = self._split(rows, self.column, column, values, lists.offsets)
         if self.weights == self.column and pt.is_string(values.type):
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\1")
@@ -186,7 +188,8 @@ class MultiValued(ValueFeature):
         """Return a weight for each value of the lists at `offsets`. Only `needed` ones must be valid."""
         if (name := self.weights) is None:
             return None
-        lists = as_lists(column := rows.column(self.name, name))
+        column = rows.column(self.name, name)
+        lists = as_lists(expand_maps(column) if name == self.column else column)
         values, own = self._split(rows, name, column, lists.values, lists.offsets)
         if name == self.column and pt.is_string(values.type):
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\2")

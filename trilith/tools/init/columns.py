@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from functools import cached_property
-from itertools import compress, pairwise
+from itertools import chain, compress, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,19 +16,21 @@ from trilith.job.data_notes.texts import are_bracketed_lists, infer_separator
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.formatted_numbers import infer_number_format, remove_units
-from trilith.model.columns.list_parsing import WEIGHTED_ID, split_values
+from trilith.model.columns.list_parsing import WEIGHTED_ID, expand_maps, split_values
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
 from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F64, I64, Bool
     from trilith.model.columns.arrow import Column
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
+_OBJECT = re.compile(r"""\{\s*("[^"]*"|'[^']*'|\d+(?=: ))\s*:""")
+_PAIR, _CLOCK = re.compile(WEIGHTED_ID), re.compile(r"(.*[ T])?[012]?\d:[0-5]\d($|[-:])")
 _LISTS_SAMPLED = 3_000
 _MISSING = frozenset(USUAL)
 # Strings that mean a missing value among numbers, in addition to the defaults.
@@ -88,6 +90,7 @@ class ColumnProfile:
         renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
         self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
         self.values = list(compress(distinct, is_value.tolist()))
+        self.has_objects = self.is_nested or any(map(_OBJECT.match, self.values[:9]))
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
 
@@ -169,21 +172,17 @@ class ColumnProfile:
         """Whether the values are strings such as "['a', 'b']"."""
         return not self.is_typed_list and are_bracketed_lists(self.values[:200], self.separator)
 
-    @property
+    @cached_property
     def has_weighted_ids(self) -> bool:
-        """Whether the lists have entries such as "sports:0.7". Integers after a colon may be part of an ID."""
-        entries = [re.fullmatch(WEIGHTED_ID, entry) for row in self.lists for entry in row]
-        return all(entries) and any(entry and "." in entry[2] for entry in entries)
+        """Whether the lists or maps have entries such as "sports:0.7", unlike "10:30" or "brand:17"."""
+        pairs = [found.groups() for found in map(_PAIR.match, self.entries) if found]
+        if len(pairs) < len(self.entries) or all(map(_CLOCK.match, self.entries)):
+            return False
+        return are_weights(pairs, self, is_likely=self.has_objects)
 
     @property
     def is_list(self) -> bool:
         return self.is_typed_list or self.is_stringified_list or self.separator is not None
-
-    @property
-    def has_integer_lists(self) -> bool:
-        """Whether the first records have typed lists with some integer. This is much cheaper than `lists`."""
-        values = as_lists(self.column.slice(0, _LISTS_SAMPLED)).values
-        return self.is_typed_list and pt.is_integer(values.type) and values.null_count < len(values)
 
     @property
     def has_ragged_floats(self) -> bool:
@@ -193,14 +192,31 @@ class ColumnProfile:
         return (len(values) == 1 or "." in "".join(values)) and len({0, *map(len, self.lists)}) > 3
 
     @cached_property
+    def entries(self) -> list[str]:
+        return [*chain(*self.lists[:500])]
+
+    @cached_property
     def lists(self) -> list[list[str]]:
         """The first records' values as lists of strings. A single value is a list of one."""
         head = self.column.slice(0, _LISTS_SAMPLED)
-        parts = None if self.is_typed_list else split_values(as_strings(head)[0], self.separator)
+        head = expand_maps(head) if self.has_objects else head
+        parts = None if is_list(head.type) else split_values(as_strings(head)[0], self.separator)
         found = as_lists(head) if parts is None else parts.lists
         flat: list[Any] = as_strings(found.values)[0].to_numpy(zero_copy_only=False).tolist()
         edges = found.offsets.tolist()
         return [[*filter(None, flat[a:b])] for a, b in pairwise(edges)]
+
+
+def are_weights(pairs: Sequence[Sequence[str]], column: ColumnProfile, *, is_likely: bool) -> bool:
+    """Return whether the numbers that are paired with a column's IDs are scores or counts, not IDs or times."""
+    numbers = parse_numbers(pa.array([number for _, number in pairs], pa.string())).values
+    ids = len({name for name, _ in pairs})
+    # A count varies for one ID, unlike its category, and is mostly small, unlike a code.
+    varies = len({*pairs}) - ids > 0.2 * min(ids, len(pairs) - ids)
+    are_counts = is_likely or (varies and np.median(numbers) <= max(12, numbers.max() / 4))
+    are_fields = ids <= max(map(len, column.lists))  # as in os:1|site:3
+    are_scores = any("." in number for _, number in pairs)
+    return bool((np.abs(numbers) < 1e9).all() and (are_scores or (are_counts and not are_fields)))
 
 
 def _to_strings(column: Column) -> Any:

@@ -256,7 +256,8 @@ class _LabelDrafter(Drafter):
         for column in sorted(self._columns.values(), key=lambda c: not c.has_name_in(USER_WORDS)):
             name = column.name
             if name == next(iter(exploded), None):
-                features.append(list_item_feature(exploded[name], column, is_item=True))
+                entry = {"name": exploded[name], "kind": "categorical"}
+                features.append(Feature(entry, f"each item of {name}"))
             elif (
                 column is label.column
                 or (time and column is time.column and name not in kept)
@@ -275,7 +276,7 @@ class _LabelDrafter(Drafter):
                 entry = infer_feature(column, "categorical").entry
                 features.append(Feature(entry, "its marker of a missing number is also a label"))
             elif name in exploded:
-                features.append(list_item_feature(name, column, is_item=False))
+                features.append(list_item_feature(name, column))
             else:
                 kind = kinds.get(name, "categorical" if name == options.item else None)
                 features += (
@@ -303,6 +304,7 @@ class _LabelDrafter(Drafter):
         if self._label.explode.get("columns", {}).get(name, name) != name:
             return ExcludedColumn(name, "explode uses this name for the shown item")
         useless = uselessness_reason(column, is_complete=self._sample.is_complete)
+        useless = None if column.has_objects and column.has_weighted_ids else useless
         # A row ID may follow the label too, but "row ID" is the better explanation.
         may_leak = useless is None or not column.present.all()
         leak = detect_leak(column, self._label) if may_leak else None

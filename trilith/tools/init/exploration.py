@@ -23,7 +23,7 @@ _FEWEST_REPEATS = 20
 
 
 def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
-    """Return a closed loop with a label that shows `places` items. It is a bandit, unless a model was given."""
+    """Return a closed loop with a label that shows `places` items. It is a bandit, if the model and features allow."""
     assert draft.label is not None  # noqa: S101  # a recommender logs no impressions
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     serve = sections["serve"] = dict(sections["serve"])
@@ -32,7 +32,9 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
     features = _add_position_feature(draft, notes)
     item = next((feature for feature in features if feature.column == draft.item), None)
     is_binary = draft.label.is_binary
-    if is_binary and options.model is None and item and item.entry["kind"] == "categorical":
+    is_plain = all(f.entry["kind"] != "sequence" and "weights" not in f.entry for f in features)
+    suits_bandit = is_binary and is_plain and options.model is None
+    if suits_bandit and item and item.entry["kind"] == "categorical":
         attributes = [
             feature.entry["name"]
             for feature in features

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.event_time import TimeColumn
 
-KINDS = ("categorical", "numeric", "multi_valued", "text")
+KINDS = ("categorical", "numeric", "multi_valued", "sequence", "weights", "text")
 _POSITIONS = word_set("position pos slot")
 # Filters need an item's attribute to have one kind. Its integers are numbers if it has such a name or many values.
 MEASURES = word_set(
@@ -60,7 +60,7 @@ def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
         return {"kind": "numeric"}, bool(
             np.nan_to_num(np.modf(parse_numbers(column).values)[0]).any()
         )
-    return {"kind": "categorical"}, pt.is_dictionary(kind) or pt.is_nested(kind)
+    return {"kind": "categorical"}, pt.is_dictionary(kind)
 
 
 def exclusion_reason_by_name(name: str) -> str | None:
@@ -74,10 +74,10 @@ def exclusion_reason_by_name(name: str) -> str | None:
 
 def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | None:
     """Return why a column cannot help a model, or None if it may. `is_complete` describes the sample."""
-    if column.is_nested:
+    if column.is_nested or (column.has_objects and _is_prose(column)):
         return "it holds objects"
     if column.is_typed_list:
-        return None if column.has_integer_lists or any(column.lists) else "it has no plain values"
+        return None if any(column.lists) else "it has no plain values"
     count, distinct = int(column.present.sum()), len(column.values)
     if pt.is_binary(column.column.type) and 2 * count < len(column.column.drop_null()):
         return "it holds bytes that are not text"
@@ -136,10 +136,13 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     if re.search(r"[{}@]", column.name) or len(column.name) > 100:
         entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
     numbers = column.amounts
-    if kind == "multi_valued" and not column.is_typed_list:
-        # A CSV file needs a separator even for quoted values, which a comma could split.
-        entry["separator"] = column.separator or ("|" if column.is_list else " ")
-        entry |= {"weights": column.name} if column.has_weighted_ids else {}
+    if kind in ("multi_valued", "sequence", "weights"):
+        if not (column.is_typed_list or column.has_objects):
+            # A CSV file needs a separator even for quoted values, which a comma could split.
+            entry["separator"] = column.separator or ("|" if column.is_list else " ")
+        is_certain = kind == "sequence" or column.has_objects or "." in "".join(column.entries)
+        if kind == "weights" or (is_certain and column.has_weighted_ids):
+            entry |= {"kind": kind.replace("weights", "multi_valued"), "weights": column.name}
     elif kind == "vector":
         entry["size"] = max(map(len, column.lists))
     elif kind == "numeric" and numbers is not None:
@@ -151,14 +154,10 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     return Feature(entry, reason)
 
 
-def list_item_feature(name: str, column: ColumnProfile, *, is_item: bool) -> Feature:
+def list_item_feature(name: str, column: ColumnProfile) -> Feature:
     """Return the feature for a list that `explode` splits into one value for each example."""
-    if is_item:
-        return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
-    is_number = _has_fractions(column) or (
-        column.name_has_any_word(MEASURES)
-        and all(value.isdecimal() for row in column.lists for value in row)
-    )
+    is_measure = column.name_has_any_word(MEASURES) and all(map(str.isdecimal, column.entries))
+    is_number = is_measure or _has_fractions(column)
     entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
     return Feature(entry, "one value for each item")
 
@@ -180,8 +179,10 @@ def _evident_kind(column: ColumnProfile) -> tuple[str, str] | None:
     """Return a column's kind and the reason for it, or None for integers that may be IDs or quantities."""
     distinct = f"{len(column.values):,} values"
     typed, is_decided = kind_from_type(column.column)
+    if (column.is_list or column.has_objects) and column.has_weighted_ids:
+        return "weights", "IDs with weights"
     if column.is_list:
-        sizes = set() if column.has_integer_lists else {len(row) for row in column.lists if row}
+        sizes = {len(row) for row in column.lists if row}
         is_printed = len(sizes) == 1 and _has_fractions(column) and column.is_stringified_list
         if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"
@@ -216,9 +217,8 @@ def _guess_integer_kind(column: ColumnProfile) -> tuple[str, str]:
 
 
 def _has_fractions(column: ColumnProfile) -> bool:
-    values = [value for row in column.lists[:200] for value in row]
-    is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in values)
-    return is_numeric and any("." in value for value in values)
+    is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in column.entries)
+    return is_numeric and any("." in value for value in column.entries)
 
 
 def _is_prose(column: ColumnProfile) -> bool:

@@ -72,7 +72,10 @@ def fids_of(name, example):
 
 def entries_of(feature, example):
     """Return the (value, weight) pairs of a list, with a sequence's latest first. Raises ValueError."""
-    leading = values = _split(_value(feature, example), feature["separator"])
+    given = _value(feature, example)
+    if isinstance(given, dict) and feature["weighted"] and feature["weights"] == feature["column"]:
+        given = [f"{name}:{weight}" for name, weight in given.items() if weight is not None]
+    leading = values = _split(given, feature["separator"])
     if leader := feature.get("leader"):
         leading = _split(_member(example, leader["column"]), leader["separator"])
         values = values if any(map(_text, values)) else [None] * len(leading)
