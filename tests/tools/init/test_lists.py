@@ -7,13 +7,16 @@ import json
 import numpy as np
 import pyarrow as pa
 import pytest
+from pyarrow.csv import write_csv
 
-from tests.tools.init.test_draft import N, draft_from_columns
+from tests.tools.init.test_draft import N, Y, draft_and_validate, draft_from_columns
+from trilith.job.data_notes.notes import collect_data_warnings
+from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
 from trilith.model.features import IdSequence, MultiValued
 from trilith.model.features.rows import InputRows
 from trilith.tools.init import job_text
-from trilith.tools.init.drafter import Options, add_training_warnings
+from trilith.tools.init.drafter import Options
 from trilith.tools.init.exploration import add_exploration
 
 pytestmark = pytest.mark.system
@@ -72,6 +75,14 @@ def test_every_form_of_weighted_ids_is_the_same_feature(tmp_path, form):
     assert column.weights.tolist() == np.concatenate(COUNTS[1:]).tolist()
 
 
+@pytest.mark.parametrize("prefix", ["t", "a, b|"])
+def test_a_csv_cell_may_hold_a_map(tmp_path, prefix):
+    cells = [text.replace("t", prefix) for text in WEIGHTED["json"]]
+    write_csv(pa.table({"x": cells, "click": Y}), tmp_path / "log.csv")
+    draft, facts = draft_and_validate(tmp_path / "log.csv")
+    assert (draft.features[0].entry["weights"], facts.usable) == ("x", N)
+
+
 def test_only_malformed_maps_are_rejected():
     texts = [None, "", '{"a:b": 2, "c": null}', '{"a": "b"}', '{"a": 1, "b": 2', '{"a": [1]}']
     column, rejections = extract(MultiValued("x", "x", 1, weights="x"), texts)
@@ -110,7 +121,9 @@ def test_declared_padding_is_no_placeholder(tmp_path):
     text = job_text.render_job_file(draft, "j", "job.yaml")
     for kind, is_reported in ("sequence", True), ("sequence, padding: 0", False):
         job = parse_job(text.replace("multi_valued", kind), folder=tmp_path)
-        assert ("placeholders" in str(add_training_warnings(draft, job))) == is_reported
+        plan = resolve_plan(job)
+        warnings = collect_data_warnings(job, plan.examples, plan.source)
+        assert ("placeholders" in " ".join(warnings)) == is_reported
 
 
 def test_a_closed_loop_keeps_the_weights(tmp_path):

@@ -137,7 +137,10 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
         entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
     numbers = column.amounts
     if kind in ("multi_valued", "sequence", "weights"):
-        if not (column.is_typed_list or column.has_objects):
+        if column.has_objects and not column.is_nested:
+            # A CSV file needs a separator even for maps, and it must not split their keys.
+            entry["separator"] = "\x1f" if "|" in "".join(column.values) else "|"
+        elif not (column.is_typed_list or column.is_nested):
             # A CSV file needs a separator even for quoted values, which a comma could split.
             entry["separator"] = column.separator or ("|" if column.is_list else " ")
         is_certain = kind == "sequence" or column.has_objects or "." in "".join(column.entries)
