@@ -58,7 +58,7 @@ def test_sender_pause_does_not_drop_records() -> None:
 def test_two_minute_service_hang_loses_no_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(random, "uniform", lambda *_: 0.0)
+    monkeypatch.setattr(random.SystemRandom, "uniform", lambda *_: 0.0)
     clock = ManualClock()
 
     def send(_: object, within_s: float) -> AppendResponse:

@@ -123,7 +123,7 @@ class LogFeed:
                     self._fail(call.details())
                     return
                 self._mark_unreachable(failure_reason(call))
-                pause_s = random.uniform(0, bound_s)  # noqa: S311  # jitter
+                pause_s = random.SystemRandom().uniform(0, bound_s)  # jitter
                 self._closed.wait(max(retry_delay_s(call), pause_s))
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
             except Exception as error:

@@ -246,7 +246,7 @@ class Sender:
                 if call.code() in FINAL or _TOO_LARGE in reason:
                     return _Failure(reason, is_rejection=is_first)
                 is_first = False
-                pause_s = max(retry_delay_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
+                pause_s = max(retry_delay_s(call), random.SystemRandom().uniform(0, bound_s))
                 if pause_s >= left_s:
                     return _Failure(f"{reason}; retried for {self._settings.timeout_s:g} s")
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
