@@ -81,7 +81,11 @@ def init(
     ] = None,
     kind: Annotated[
         list[str] | None,
-        _option("--kind", "COLUMN=KIND", "categorical, numeric, multi_valued or text. Repeatable."),
+        _option(
+            "--kind",
+            "COLUMN=KIND",
+            "categorical, numeric, multi_valued, sequence, weights or text. Repeatable.",
+        ),
     ] = None,
     model: Annotated[
         str | None, _option("--model", "KIND", "logistic, fm, deepfm, dcn or recommender.")

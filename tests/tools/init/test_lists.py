@@ -11,6 +11,7 @@ from pyarrow.csv import write_csv
 
 from tests.tools.init.test_draft import N, Y, draft_and_validate, draft_from_columns
 from trilith.job.data_notes.notes import collect_data_warnings
+from trilith.job.opening.file import JobDataFile
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
 from trilith.model.features import IdSequence, MultiValued
@@ -132,3 +133,69 @@ def test_a_closed_loop_keeps_the_weights(tmp_path):
     text = job_text.render_job_file(draft, "j", "job.yaml")
     assert "weights: x" in text
     assert parse_job(text, folder=tmp_path).settings.bandit is None
+
+
+def test_a_map_in_json_lines_is_one_feature(tmp_path):
+    records = [
+        {"x": x, "page": {"n": len(x) / 4}, "click": int(y)} for x, y in zip(MAPS, Y, strict=True)
+    ]
+    (path := tmp_path / "log.jsonl").write_text("".join(json.dumps(r) + "\n" for r in records))
+    draft, _ = draft_and_validate(path)
+    assert {f.column: f.entry.get("weights") for f in draft.features} == {"x": "x", "page.n": None}
+    job = parse_job(job_text.render_job_file(draft, "j", "job.yaml"), folder=tmp_path)
+    assert JobDataFile(job, str(path), None).has_column("x")
+
+
+@pytest.mark.parametrize(
+    ("history", "keys"),
+    [
+        (IDS, {}),
+        (joined(padded(IDS)), {"separator": "|", "padding": "0"}),
+        ([row[::-1] for row in padded(IDS, -1)], {"padding": "-1", "oldest_first": True}),
+        (joined(padded(IDS, "<pad>"), " "), {"separator": " ", "padding": "<pad>"}),
+        (padded(paired("{}:{}"), "0:0"), {"padding": "0", "weights": "seen"}),
+    ],
+)
+def test_a_history_is_a_sequence_of_the_item(tmp_path, history, keys):
+    columns = {"item_id": ITEMS, "shop_id": ITEMS % 30, "seen": history}
+    expected = {"name": "seen", "kind": "sequence", "of": "item_id"}
+    assert entries(tmp_path, columns)["seen"] == expected | keys
+
+
+def test_small_integers_need_more_evidence_than_overlap(tmp_path):
+    small = [[n % 9 for n in row] for row in IDS]
+    columns = {
+        "item_id": ITEMS,
+        "cate_id": ITEMS % 9,
+        "seen": IDS,
+        "hist_cate": small,
+        "tags": small,
+    }
+    found = entries(tmp_path, columns)
+    assert [found[name].get("of") for name in ("seen", "hist_cate", "tags")] == [
+        "item_id",
+        "cate_id",
+        None,
+    ]
+    kinds = {"seen": "multi_valued", "tags": "sequence"}
+    found = entries(tmp_path, columns, kinds=kinds)
+    assert {name: found[name]["kind"] for name in kinds} == kinds
+
+
+@pytest.mark.parametrize(
+    ("ids", "second", "is_weight"),
+    [
+        (IDS, COUNTS, True),
+        (joined(IDS), joined(COUNTS), True),
+        (padded(IDS), np.divide(padded(COUNTS), 8).tolist(), True),
+        (padded(IDS), RNG.random((N, 12)).tolist(), False),
+        (IDS, CODES, False),
+        (IDS, [[n % 5 for n in row] for row in IDS], False),
+        (IDS, [[1_700_000_000 + n for n in row] for row in COUNTS], False),
+    ],
+)
+def test_a_parallel_list_is_weights_only_if_it_counts_or_scores(tmp_path, ids, second, is_weight):
+    for kinds in {}, {"b": "multi_valued" if is_weight else "weights"}:
+        found = entries(tmp_path, {"a": ids, "b": second}, kinds=kinds)
+        expected = ("b", False) if is_weight != bool(kinds) else (None, True)
+        assert (found["a"].get("weights"), "b" in found) == expected

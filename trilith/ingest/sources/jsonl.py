@@ -24,6 +24,14 @@ if TYPE_CHECKING:
 _NAMED_RECORDS = 1_000
 
 
+def _are_maps(values: Sequence[object]) -> bool:
+    """Return whether objects map IDs to numbers. Unlike field names, each object has few of the IDs."""
+    maps = [value for value in values if value and isinstance(value, dict)]
+    types = {type(number) for value in maps for number in value.values() if number is not None}
+    ids = len({name for value in maps for name in value})
+    return types <= {int, float} and ids > 8 and ids * len(maps) > 2 * sum(map(len, maps))
+
+
 class JsonLinesReader:
     """A reader for plain or compressed JSON lines files.
 
@@ -47,20 +55,23 @@ class JsonLinesReader:
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self._parser = ObjectParser(select, types)
+        self._select = select
         self._chunk_rows = chunk_rows
         self._last_lines = last_lines or LastLinePolicy()
         self._framing = Framing(max_record_bytes=max_record_bytes, objects=True)
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Return the member names found in a file's first records."""
-        names: dict[str, None] = {}
+        """Return the member names found in a file's first records. Without `select`, a map is one column."""
         with RecordScanner(file, self._framing) as records:
-            for text in records.read(0, _NAMED_RECORDS):
-                for line in text.data.split(b"\n"):
-                    value = parse_object_leniently(line)
-                    names |= dict.fromkeys(member_names(value) if isinstance(value, dict) else ())
-                break
-        return list(names)
+            text = next(records.read(0, _NAMED_RECORDS), None)
+            values = map(parse_object_leniently, text.data.split(b"\n") if text else ())
+            objects = [value for value in values if isinstance(value, dict)]
+        nested = {name for value in objects for name in value if isinstance(value[name], dict)}
+        if self._select is None:
+            maps = [name for name in sorted(nested) if _are_maps([o.get(name) for o in objects])]
+            objects = [value | dict.fromkeys(maps) for value in objects]
+        names = [name for value in objects for name in member_names(value)]
+        return list(dict.fromkeys(names + sorted(nested.intersection(self._select or ()))))
 
     def head(self, file: DataFile) -> EventChunk | None:
         with RecordScanner(file, self._framing, block_bytes=PREVIEW_BYTES) as records:

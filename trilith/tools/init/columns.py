@@ -6,6 +6,7 @@ import re
 import unicodedata
 from functools import cached_property
 from itertools import chain, compress, pairwise
+from statistics import mode
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -37,6 +38,10 @@ _MISSING = frozenset(USUAL)
 _BLANKS = frozenset(
     {"?", "-", "--", ".", "unknown", "missing", "none", "na", "n.a.", "nil", "undefined"}
 )
+
+
+def name_words(name: str) -> tuple[str, ...]:
+    return tuple(word.lower() for word in _WORD.findall(name))
 
 
 def word_set(text: str) -> frozenset[str]:
@@ -77,7 +82,7 @@ class ColumnProfile:
 
     def __init__(self, name: str, column: Column) -> None:
         self.name = name
-        self.words = tuple(word.lower() for word in _WORD.findall(name))
+        self.words = name_words(name)
         self.column = to_simplest_type(column)
         self.is_typed_list = is_list(self.column.type)
         self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
@@ -192,8 +197,18 @@ class ColumnProfile:
         return (len(values) == 1 or "." in "".join(values)) and len({0, *map(len, self.lists)}) > 3
 
     @cached_property
+    def padding(self) -> str | None:
+        """The value that fills the lists to one length. It repeats at one end, and never occurs inside."""
+        rows = [*filter(None, self.lists[:500])]
+        value = mode(chain(*rows, [""]))
+        if len({*map(len, rows)}) != 1 or all(row.count(value) < 2 for row in rows):
+            return None
+        steps = np.diff((np.array(rows) == value).astype(np.int8))
+        return value if steps.min() >= 0 or steps.max() <= 0 else None
+
+    @cached_property
     def entries(self) -> list[str]:
-        return [*chain(*self.lists[:500])]
+        return [entry for entry in chain(*self.lists[:500]) if entry != self.padding]
 
     @cached_property
     def lists(self) -> list[list[str]]:

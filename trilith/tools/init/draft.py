@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -18,8 +19,10 @@ from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
     Feature,
+    holds_weights,
     infer_feature,
     infer_features,
+    infer_sequence,
     list_item_feature,
     time_of_week_features,
     uselessness_reason,
@@ -39,13 +42,15 @@ from trilith.tools.init.sample import sample_data
 from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
 _SLATES = word_set("impression request query search srch slate pageview display")
+_LISTS = ("multi_valued", "sequence", "vector")
+_NO_OWNER = "its length varies; it may be the `weights` of a list"
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
 _ENOUGH_OF_A_CLASS = 100
@@ -286,6 +291,7 @@ class _LabelDrafter(Drafter):
                 )
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)
+        features = self._attach_weights(self._infer_sequences(features, kinds), kinds)
         if not features:
             excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
@@ -295,6 +301,47 @@ class _LabelDrafter(Drafter):
         features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
         if intercept := intercept_feature([feature.entry for feature in features]):
             features.append(Feature(intercept, "a constant ID, which per-example training needs"))
+        return features
+
+    def _infer_sequences(self, features: list[Feature], kinds: Mapping[str, str]) -> list[Feature]:
+        explode, ids = self._label.explode, {}
+        for feature in features:
+            column = self._columns[explode.get("columns", {}).get(feature.column, feature.column)]
+            values = [*chain(*column.lists)] if column.is_list and explode else column.values
+            if column is self._label.column:  # each item ends with its label, as in N17-1
+                values = [value[:-2] for value in values]
+            if feature.entry["kind"] == "categorical" and not column.has_name_in(USER_WORDS):
+                ids[feature.entry["name"]] = {*values}
+        return [
+            infer_sequence(feature, self._columns[feature.column], ids)
+            if feature.entry["kind"] == "sequence"
+            or (
+                feature.entry["kind"] == "multi_valued"
+                and feature.column not in kinds
+                and self._columns[feature.column].is_list
+            )
+            else feature
+            for feature in features
+        ]
+
+    def _attach_weights(self, features: list[Feature], kinds: Mapping[str, str]) -> list[Feature]:
+        """Make each list of weights a setting of the nearest parallel list of IDs, instead of a feature."""
+        lists = [(f, self._columns[f.column]) for f in features if f.entry["kind"] in _LISTS]
+        for at, (feature, column) in reversed([*enumerate(lists)]):
+            is_given = kinds.get(column.name) == "weights"
+            is_taken = column.name in kinds or feature.entry.keys() & {"of", "weights"}
+            if is_taken and not is_given:
+                continue
+            for owner, ids in lists[:at][::-1] + lists[at + 1 :]:
+                is_free = "weights" not in owner.entry and owner.entry["kind"] != "vector"
+                if is_free and holds_weights(column, ids, is_given=is_given) and owner in features:
+                    owner.entry["weights"] = column.name
+                    features.remove(feature)
+                    break
+            else:
+                if column.has_ragged_floats and column.name not in self._kept:
+                    features.remove(feature)
+                    self._excluded.append(ExcludedColumn(column.name, _NO_OWNER))
         return features
 
     def _exclusion_reason(
@@ -316,8 +363,6 @@ class _LabelDrafter(Drafter):
             return ExcludedColumn(name, "it is a time, but not the event time")
         if useless is not None:
             return ExcludedColumn(name, useless)
-        if not self._label.explode and column.has_ragged_floats:
-            return ExcludedColumn(name, "its length varies; it may be the `weights` of a list")
         if column.is_id and column.has_name_in(_SLATES) and column.words[-1] == "id":
             if not self._label.explode and self._label.is_binary:
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
