@@ -18,7 +18,7 @@ from trilith.job.schema.sources import SourceSection
 from trilith.tools.init.sample import sample_data
 from trilith.tools.init.text_format import FormatOptions
 
-TABLE = pa.table({"item": ["lamp", "chair", "desk"], "click": [1, 0, 1]})
+TABLE = pa.table({"item": ["lamp", "chair", "desk"], "label": [1, 0, 1]})
 WRITERS = {
     "csv": pv.write_csv,
     "tsv": lambda table, path: pv.write_csv(table, path, pv.WriteOptions(delimiter="\t")),
@@ -26,6 +26,8 @@ WRITERS = {
     "parquet": pq.write_table,
     "arrow": feather.write_feather,
     "tfrecord": lambda table, path: path.write_bytes(tfrecords(table.to_pylist())),
+    "libsvm": lambda _, path: path.write_text("1 1:1\n0 2:1\n1 3:1\n"),
+    "libffm": lambda _, path: path.write_text("1 0:1:1\n0 0:2:1\n1 0:3:1\n"),
 }
 # A format with a signature is also recognized without an extension, or with a wrong one.
 CASES = [
@@ -50,7 +52,7 @@ def test_commands_and_init_recognize_and_read_the_format(tmp_path, name, suffix)
     chunks = all_columns_reader(file).read(file, 0)
     records = pa.Table.from_batches([chunk.columns for chunk in chunks])
     assert records.num_rows == 3
-    assert pa.types.is_string(records["click"].type) != FILE_FORMATS[name].has_types
+    assert pa.types.is_string(records["label"].type) != FILE_FORMATS[name].has_types
     sample = sample_data(str(path), FormatOptions())
     assert (sample.source["format"], sample.records.num_rows) == (name, 3)
 

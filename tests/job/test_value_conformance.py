@@ -167,7 +167,8 @@ def through_request(kind, form, fixture):
 
 PAYLOADS = "json", "msgpack", "tf_example", "arrow", "avro", "protobuf"
 ROUTES = [
-    *((through_file, name) for name in FORMATS),
+    # libsvm and libffm lines have neither strings nor named columns.
+    *((through_file, name) for name in FORMATS if name not in ("libsvm", "libffm")),
     *((through_kafka, name) for name in PAYLOADS),
     *((through_request, name) for name in ("rows", "columns", "http")),
 ]

@@ -139,7 +139,7 @@ class JobDataFile:
         reported = kind or detect_format(self.file)
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
         is_own = reported == own.format or (
-            kind is None and reported in _TEXT and own.format in _TEXT
+            kind is None and reported in {*_TEXT, "libsvm", "libffm"} and own.format in _TEXT
         )
         if is_own or (reported is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
             return own

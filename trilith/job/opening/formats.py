@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -126,6 +127,23 @@ def _is_tfrecord(head: bytes) -> bool:
     return is_tfrecord(head)
 
 
+def _libsvm(section: Any, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.last_line import LastLinePolicy
+    from trilith.ingest.sources.libsvm import LibsvmReader
+
+    last_lines = LastLinePolicy(are_final=options.are_final)
+    return LibsvmReader(section.format == "libffm", options.columns, last_lines)
+
+
+def _has_entries(head: bytes, keys: int) -> bool:
+    """Return whether many of the lines with more than a label have entries, and no TSV header is first."""
+    lines = re.findall(rb"(?m)^ *[^#\s][^#\r\n]+[^#\s]", head.removeprefix(b"\xef\xbb\xbf"))
+    entry = rb"(\d+:){%d}[-+.\deEnNa]+(\s+|$)" % keys
+    start = re.compile(rb"\s*([-+.\deE]+\s+)?(qid:\S+\s+)?(%b){1,2}($|\d+:)" % entry)
+    has_header = re.match(rb"[A-Za-z_][^:\n]*\t", head)
+    return not has_header and sum(bool(start.match(line)) for line in lines) > len(lines) / 3
+
+
 def _click_log(section: Any, _: ReadOptions) -> Reader:
     from trilith.ingest.sources.click_logs import AvazuReader, criteo_reader
 
@@ -148,6 +166,8 @@ FILE_FORMATS = {
         _starts_with(b"ARROW1\0\0", b"\xff\xff\xff\xff"),  # a file, or a stream
     ),
     "tfrecord": FileFormat(_tfrecord, (".tfrecord",), _is_tfrecord),
+    "libsvm": FileFormat(_libsvm, (".libsvm", ".svm"), lambda head: _has_entries(head, 1)),
+    "libffm": FileFormat(_libsvm, (".libffm", ".ffm"), lambda head: _has_entries(head, 2)),
     "criteo": FileFormat(_click_log, has_types=False),
     "avazu": FileFormat(_click_log, has_types=False),
 }

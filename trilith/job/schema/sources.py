@@ -129,6 +129,18 @@ class TfRecordSource(FilesSource):
     format: Literal["tfrecord"]
 
 
+class LibsvmSource(FilesSource):
+    """Lines of the form `label qid:7 index:value ...`, optionally compressed."""
+
+    format: Literal["libsvm"]
+
+
+class LibffmSource(FilesSource):
+    """Lines of the form `label field:index:value ...`, optionally compressed."""
+
+    format: Literal["libffm"]
+
+
 class MovieLensSource(EventSource):
     """MovieLens as published, 1M (ratings.dat) or 100K (*.inter), with users.dat and movies.dat."""
 
@@ -164,6 +176,8 @@ SourceSection = Annotated[
     | ParquetSource
     | ArrowSource
     | TfRecordSource
+    | LibsvmSource
+    | LibffmSource
     | EmbeddedLogSource
     | KafkaSourceSection
     | MovieLensSource

@@ -363,8 +363,8 @@ class _LabelDrafter(Drafter):
             return ExcludedColumn(name, "it is a time, but not the event time")
         if useless is not None:
             return ExcludedColumn(name, useless)
-        if column.is_id and column.has_name_in(_SLATES) and column.words[-1] == "id":
-            if not self._label.explode and self._label.is_binary:
+        if name == "qid" or (column.has_name_in(_SLATES) and column.words[-1] == "id"):
+            if not self._label.explode and (self._label.is_binary or name == "qid"):
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
             return ExcludedColumn(name, "it identifies a slate")
         if leak is not None:
