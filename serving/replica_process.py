@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.versioned import poll_in_background
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.deletions import Deletions
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.net.feed import Connect
+    from trilith.ps.net.receiver import Connect
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig

@@ -108,6 +108,7 @@ _TABLE = {
     ("model", "model.recommender"): "retrieval_logs",
     ("ps", "ps.dense"): "dense_slices>slices",
     ("ps", "ps.net"): "grpc_errors routing_table",
+    ("ps.net", "ps.net"): "feed>receiver feed_source>block_source feed_store>stored_blocks feed_watch>block_prefetcher",
     ("ps", "ps.optimizers"): "initializers",
     ("ps", "ps.per_example"): "joint_shards working_copy",
     ("ps", "ps.shard"): "alignment buckets delay digest example_push handle inspection progress "

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.job.plan import Deployment, JobConfig, Plan
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.net.feed import Connect as ConnectReader
+    from trilith.ps.net.receiver import Connect as ConnectReader
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import ReplicaCoordination

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.ps.block.block import Block
-    from trilith.ps.net.feed_source import BlockSource
+    from trilith.ps.net.block_source import BlockSource
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 
@@ -61,8 +61,8 @@ class Replication:
         self._connect = connect
         self._bootstrap = bootstrap
         self._install = install
-        self._feed: BlockSource | None = None
-        self._feed_lock = threading.Lock()
+        self._source: BlockSource | None = None
+        self._source_lock = threading.Lock()
         self._ended = threading.Event()
         self._attempts = 0  # since blocks were last read without a gap
         self._thread = threading.Thread(target=self._run_loop, name=f"follow-{name}", daemon=True)
@@ -107,16 +107,16 @@ class Replication:
                     logger.exception("the standby cannot replicate its leader and will retry")
                 self._ended.wait(_RETRY_S)
 
-    def _replicate_once(self, feed: BlockSource) -> None:
+    def _replicate_once(self, source: BlockSource) -> None:
         held = self._pending_shard or self._held
         if held is None:
-            self._rebuild_standby(feed)
+            self._rebuild_standby(source)
             return
         has_applied = False
         try:
             is_to_fit = held is self._pending_shard and not self._started_mid_epoch
             after = self._waiting[-1].cursor if self._waiting else held.uncommitted.newest_cursor
-            for block in feed.read(after, 0.0 if is_to_fit else _POLL_S):
+            for block in source.read(after, 0.0 if is_to_fit else _POLL_S):
                 self._waiting.append(block)
                 if not block.lacks_layers:
                     blocks, self._waiting = self._waiting, []
@@ -147,7 +147,7 @@ class Replication:
                 held.uncommitted.drop_through(saved)
         held.merge_unsaved_blocks()
 
-    def _rebuild_standby(self, feed: BlockSource) -> None:
+    def _rebuild_standby(self, source: BlockSource) -> None:
         """Rebuild the standby from the checkpoint store, falling back to a snapshot from the leader."""
         if self._attempts >= _ATTEMPTS_AT_ONCE:
             self._ended.wait(_RETRY_S)
@@ -165,7 +165,7 @@ class Replication:
         self._attempts += 1
         self._started_mid_epoch = held is None
         if held is None:
-            held = self._bootstrap.from_leader_snapshot(feed.base())
+            held = self._bootstrap.from_leader_snapshot(source.base())
         trim_heap()  # release the memory used for loading
         if self._replaces or self._started_mid_epoch:
             self._pending_shard = held
@@ -178,18 +178,18 @@ class Replication:
             self._held, self._replaces = held, held is not None
 
     def _ensure_connected(self) -> BlockSource:
-        with self._feed_lock:
+        with self._source_lock:
             if self._ended.is_set():
                 raise JobBusyError(
                     "the standby cannot connect to the shard's leader because replication has been "
                     "stopped"
                 )
-            if self._feed is None:
-                self._feed = self._connect()
-            return self._feed
+            if self._source is None:
+                self._source = self._connect()
+            return self._source
 
     def _disconnect(self) -> None:
-        with self._feed_lock:
-            feed, self._feed = self._feed, None
-        if feed is not None:
-            feed.close()
+        with self._source_lock:
+            source, self._source = self._source, None
+        if source is not None:
+            source.close()

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.row_order import RowOrder
-    from trilith.ps.net.feed_source import BlockSource
+    from trilith.ps.net.block_source import BlockSource
     from trilith.ps.server.port import Role, SavedBlock, Work
     from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus

@@ -13,7 +13,7 @@ from trilith.base.errors import PsError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from trilith.ps.net.feed import LeaderFeed
+    from trilith.ps.net.receiver import LeaderReceiver
     from trilith.serving.replica.shard_set import ShardSet
 
 logger = logging.getLogger(__name__)
@@ -25,17 +25,17 @@ _FROM_LEADERS, _FROM_STORE = RetryDelays(0.2, 0.2), RetryDelays(0.2, 5.0)
 class Changeover:
     """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    feed: The leaders that `load` reads, or None for a checkpoint. load: Yields the set after each shard.
+    receiver: The leaders that `load` reads, or None for a checkpoint. load: Yields the set after each shard.
     take_over: Starts serving the loaded shards. If either function raises, loading starts again.
     """
 
     def __init__(
         self,
-        feed: LeaderFeed | None,
+        receiver: LeaderReceiver | None,
         load: Callable[[], Iterable[ShardSet]],
         take_over: Callable[[Changeover, ShardSet], None],
     ) -> None:
-        self.feed = feed
+        self.receiver = receiver
         self._load = load
         self._take_over = take_over
         self._cancelled = threading.Event()
@@ -51,11 +51,11 @@ class Changeover:
     def cancel(self) -> None:
         """Cancel loading without waiting. Shards that are already served stay until another changeover."""
         self._cancelled.set()
-        if self.feed is not None:
-            self.feed.close(timeout_s=0.0)
+        if self.receiver is not None:
+            self.receiver.close(timeout_s=0.0)
 
     def _load_with_retries(self) -> None:
-        delays, failures = _FROM_STORE if self.feed is None else _FROM_LEADERS, 0
+        delays, failures = _FROM_STORE if self.receiver is None else _FROM_LEADERS, 0
         while not self._cancelled.is_set():
             try:
                 for shards in self._load():
@@ -74,10 +74,9 @@ class Changeover:
         if self._cancelled.is_set():
             return
         is_first, self.fault = self.fault is None, f"{type(error).__name__}: {error}"
-        feed = self.feed
-        what = (
-            "the held checkpoint" if feed is None else f"{feed.routing_table.shard_count} shard(s)"
-        )
+        what = "the held checkpoint"
+        if self.receiver is not None:
+            what = f"{self.receiver.routing_table.shard_count} shard(s)"
         if not isinstance(error, PsError):
             logger.error("cannot switch to %s yet; will retry", what, exc_info=error)
         elif is_first:

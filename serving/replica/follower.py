@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class BlockFeed(Protocol):
-    """A source of blocks (incremental model updates) for all shards, such as ps.net.feed.LeaderFeed."""
+class BlockReceiver(Protocol):
+    """A source of blocks (incremental model updates) for all shards, such as ps.net.receiver.LeaderReceiver."""
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
         """Return a shard's next model updates after model version `after_epoch`, in order, if there are any.
@@ -57,15 +57,15 @@ class FollowerStatus:
 
 
 class Follower(StartStopContext):
-    """Applies model updates from a feed to a replica, either in its own thread or through catch_up().
+    """Applies model updates from a receiver to a replica, either in its own thread or through catch_up().
 
-    The thread catches up every poll_s, and whenever the feed calls wake(). It survives all errors.
+    The thread catches up every poll_s, and whenever the receiver calls wake(). It survives all errors.
     """
 
     def __init__(
         self,
         replica: Replica,
-        feed: BlockFeed,
+        receiver: BlockReceiver,
         *,
         poll_s: float = 0.25,
         delays: RetryDelays | None = None,
@@ -73,7 +73,7 @@ class Follower(StartStopContext):
     ) -> None:
         """Create a follower. `is_current` reports whether the replica has caught up with training."""
         self._replica = replica
-        self._feed = feed
+        self._receiver = receiver
         self._poll_s = poll_s
         self._delays = delays or RetryDelays()
         self._is_current = is_current
@@ -161,7 +161,7 @@ class Follower(StartStopContext):
             return self._reload_base(shard)
         applied = 0
         try:
-            for block in self._feed.read(shard, cursor.epoch, generation=cursor.generation):
+            for block in self._receiver.read(shard, cursor.epoch, generation=cursor.generation):
                 if self._stopping:
                     break
                 applied += self._replica.apply(block)
@@ -173,7 +173,7 @@ class Follower(StartStopContext):
         return applied
 
     def _reload_base(self, shard: int) -> int:
-        applied = self._replica.apply_base(shard, self._feed.base(shard))
+        applied = self._replica.apply_base(shard, self._receiver.base(shard))
         self._bases_read += 1
         return int(applied)
 

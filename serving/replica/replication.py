@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.backoff import RetryDelays
-from trilith.ps.net.feed import LeaderFeed
+from trilith.ps.net.receiver import LeaderReceiver
 from trilith.serving.replica.changeover import Changeover
 from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.row_store import make_store_factories, shared_store_factories
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.net.feed import Connect
-    from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.receiver import Connect
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.net.selection import Selection
+    from trilith.ps.net.stored_blocks import StoredBlocks
     from trilith.ps.shard.spec import ShardSpec
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.shard_set import ShardSet
@@ -68,7 +68,7 @@ class LeaderReplication:
         self._publishing = self._was_publishing = True
         self._stopped = False
         self._routing_table: RoutingTable | None = None
-        self._feed: LeaderFeed | None = None
+        self._receiver: LeaderReceiver | None = None
         # The object that applies model updates, or None while no leaders are followed.
         self.follower: Follower | None = None
         self._changeover: Changeover | None = None
@@ -76,10 +76,10 @@ class LeaderReplication:
     @property
     def fault(self) -> str | None:
         """The current error in fetching model updates, or None."""
-        change, feed = self._changeover, self._feed
+        change, receiver = self._changeover, self._receiver
         if change is not None:
             return change.fault  # the old leaders may serve other shards by now
-        return None if feed is None else next(iter(feed.status().faults.values()), None)
+        return None if receiver is None else next(iter(receiver.status().faults.values()), None)
 
     def set_routing_table(
         self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
@@ -104,22 +104,23 @@ class LeaderReplication:
                 self._pin_checkpoint(checkpoint)
             if checkpoint is None and (is_new or routing_table is not known):
                 self._apply_routing_table(routing_table)
-            for feed in (self._feed, None if self._changeover is None else self._changeover.feed):
-                if feed is not None and publishing:
-                    feed.resume()
-                elif feed is not None:
-                    feed.pause()
+            upcoming = None if self._changeover is None else self._changeover.receiver
+            for receiver in filter(None, (self._receiver, upcoming)):
+                if publishing:
+                    receiver.resume()
+                else:
+                    receiver.pause()
 
     def stop(self) -> None:
         """Stop replication permanently. The replica remains readable."""
         with self._lock:
             self._stopped = True
-            change, feed, follower = self._changeover, self._feed, self.follower
+            change, receiver, follower = self._changeover, self._receiver, self.follower
             self._changeover = None
         if change is not None:
             change.cancel()
-        if feed is not None:
-            feed.close()
+        if receiver is not None:
+            receiver.close()
         if follower is not None:
             follower.stop()
 
@@ -130,7 +131,7 @@ class LeaderReplication:
         if checkpoint is not None and self._checkpoints is not None:
             bases = partial(self._checkpoints.snapshots_at, checkpoint)
             self._changeover = Changeover(
-                feed=None,
+                receiver=None,
                 load=lambda: self._load_bases(self._replica.verify_snapshots(bases)),
                 take_over=self._switch_shards,
             )
@@ -142,25 +143,25 @@ class LeaderReplication:
             self._changeover = None
 
     def _apply_routing_table(self, routing_table: RoutingTable) -> None:
-        feed = None if self._changeover is None else self._changeover.feed
-        if feed is not None and feed.routing_table.shard_count == routing_table.shard_count:
-            feed.set_routing_table(routing_table)
+        receiver = None if self._changeover is None else self._changeover.receiver
+        if receiver is not None and receiver.routing_table.shard_count == routing_table.shard_count:
+            receiver.set_routing_table(routing_table)
             return
         self._cancel_changeover()
         if not self._replica.has_shard_count(routing_table.shard_count):
-            feed = self._new_feed(routing_table)
+            receiver = self._new_receiver(routing_table)
             self._changeover = Changeover(
-                feed, partial(self._load_from_feed, feed), self._switch_shards
+                receiver, partial(self._load_from_receiver, receiver), self._switch_shards
             )
             self._changeover.start()
-        elif self._feed is None:
-            self._feed = self._new_feed(routing_table)
-            self.follower = self._create_follower(self._feed)
+        elif self._receiver is None:
+            self._receiver = self._new_receiver(routing_table)
+            self.follower = self._create_follower(self._receiver)
         else:
-            self._feed.set_routing_table(routing_table)
+            self._receiver.set_routing_table(routing_table)
 
-    def _new_feed(self, routing_table: RoutingTable) -> LeaderFeed:
-        feed = LeaderFeed(
+    def _new_receiver(self, routing_table: RoutingTable) -> LeaderReceiver:
+        receiver = LeaderReceiver(
             routing_table,
             self._connect,
             store=self._store,
@@ -168,22 +169,21 @@ class LeaderReplication:
             paused=not (self._publishing and self._was_publishing),
         )
         if self._publishing:
-            feed.resume()  # after a pause, this merges the missed updates
-        feed.on_leader_moved(self._look_up)
-        return feed
+            receiver.resume()  # after a pause, this merges the missed updates
+        receiver.on_leader_moved(self._look_up)
+        return receiver
 
-    def _create_follower(self, feed: LeaderFeed) -> Follower:
+    def _create_follower(self, leaders: LeaderReceiver) -> Follower:
         follower = Follower(
-            self._replica, feed, poll_s=_POLL_S, delays=_DELAYS, is_current=feed.is_caught_up
+            self._replica, leaders, poll_s=_POLL_S, delays=_DELAYS, is_current=leaders.is_caught_up
         )
-        feed.on_new_block(follower.wake)
+        leaders.on_new_block(follower.wake)
         follower.start()
         return follower
 
-    def _load_from_feed(self, feed: LeaderFeed) -> Iterator[ShardSet]:
-        return self._load_bases(
-            [feed.base(shard) for shard in range(feed.routing_table.shard_count)]
-        )
+    def _load_from_receiver(self, receiver: LeaderReceiver) -> Iterator[ShardSet]:
+        shards = range(receiver.routing_table.shard_count)
+        return self._load_bases([receiver.base(shard) for shard in shards])
 
     def _load_bases(self, bases: Sequence[Iterable[Block]]) -> Iterator[ShardSet]:
         is_shared = bool(shared_store_factories(self._replica.store_factories))
@@ -201,10 +201,10 @@ class LeaderReplication:
         with self._lock:
             if self._stopped or self._changeover is not change:
                 return
-            feed, follower = self._feed, self.follower
-            if feed is not None:
-                feed.close()  # 1
-            self._feed = None
+            receiver, follower = self._receiver, self.follower
+            if receiver is not None:
+                receiver.close()  # 1
+            self._receiver = None
             if follower is not None and not follower.stop():
                 raise TimeoutError(
                     "cannot switch to the new shards yet: the replica is still applying an update from "
@@ -214,7 +214,8 @@ class LeaderReplication:
             self.follower = None
             if not all(shards.shards):
                 return
-            self._feed, self._changeover, self._replica.held_at = change.feed, None, self._held_at
-            if change.feed is not None:
-                self.follower = self._create_follower(change.feed)  # 3
+            self._receiver, self._changeover = change.receiver, None
+            self._replica.held_at = self._held_at
+            if change.receiver is not None:
+                self.follower = self._create_follower(change.receiver)  # 3
         logger.info("now serving from %d shard(s)", self._replica.shard_count)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.ps.block.block import Block
-    from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.stored_blocks import StoredBlocks
     from trilith.serving.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class StoreReplication:
         self._replica = replica
         self._stored = stored
         self._poll_s = poll_s
-        self._follower = Follower(replica, _StoreFeed(replica, stored))
+        self._follower = Follower(replica, _StoreReceiver(replica, stored))
         self._stopped = threading.Event()
         # The error of the last attempt, or None if it succeeded.
         self.fault: str | None = None
@@ -82,8 +82,8 @@ class StoreReplication:
                 "its features have changed; in that case, remove the model and add it again"
             )
         if not self._replica.has_shard_count(shards):
-            feed = _StoreFeed(self._replica, self._stored, shards)
-            replica.reshard(replica.verify_snapshots(lambda: list(map(feed.base, range(shards)))))
+            stored = _StoreReceiver(self._replica, self._stored, shards)
+            replica.reshard(replica.verify_snapshots(lambda: list(map(stored.base, range(shards)))))
         if not self._follower.catch_up():
             # A checkpoint can hold its shards at different versions, and no later one may follow.
             replica.serve_checkpoint_layers()
@@ -104,7 +104,7 @@ class StoreReplication:
                 self._stopped.wait(self._poll_s)
 
 
-class _StoreFeed:
+class _StoreReceiver:
     """A source of model updates that reads a checkpoint store. `shards` defaults to the replica's count."""
 
     def __init__(self, replica: Replica, stored: StoredBlocks, shards: int | None = None) -> None:

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from trilith.serving.server.impressions import ImpressionLog, LoggedQuery
     from trilith.serving.server.metrics import ServingMetrics
 
-    Turns = threading.Lock | threading.BoundedSemaphore
+    ComputeLock = threading.Lock | threading.BoundedSemaphore
 
 logger = logging.getLogger(__name__)
 
@@ -89,12 +89,12 @@ class ModelHandlers:
         parallel_predictions: int = 1,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         impressions: ImpressionLog | None = None,
-        turns: Turns | None = None,
+        lock: ComputeLock | None = None,
         recommend: RecommendSettings | None = None,
         random_share: float | None = None,
     ) -> None:
         """Create the handlers. new_id: Generates incident and request IDs. impressions: Logs shown items.
-        turns: A compute lock shared with the server's other models. recommend: Retrieval settings.
+        lock: A compute lock shared with the server's other models. recommend: Retrieval settings.
         random_share: See ServingConfig.
         """
         self._predictor = predictor
@@ -112,7 +112,7 @@ class ModelHandlers:
         self._impressions = impressions
         # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
         # gives lower latency.
-        self.turns: Turns = turns or (
+        self.compute_lock: ComputeLock = lock or (
             threading.Lock()
             if parallel_predictions == 1
             else threading.BoundedSemaphore(parallel_predictions)
@@ -303,7 +303,7 @@ class ModelHandlers:
     ) -> bytes:
         request_id = request.request_id
         self._check_can_predict(request.model)
-        self._acquire_compute_lock(request.model, caller, self.turns)
+        self._acquire_compute_lock(request.model, caller, self.compute_lock)
         try:
             is_set = isinstance(request, WireRequest) or request.HasField("explore")
             named, wanted = request.explore if is_set else None, None
@@ -334,7 +334,7 @@ class ModelHandlers:
                     others=self._other_model_features(query),
                 )
         finally:
-            self.turns.release()
+            self.compute_lock.release()
         if not request.dry_run:
             self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
             if self._response_counter is not None:
@@ -365,13 +365,13 @@ class ModelHandlers:
             )
         if not self.recommender.is_loaded:
             self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
-        self._acquire_compute_lock("", caller, self.turns)
+        self._acquire_compute_lock("", caller, self.compute_lock)
         try:
             best = self.recommender.recommend(
                 request, parse_context_query(request, self._rules, self._clock.now_us())
             )
         finally:
-            self.turns.release()
+            self.compute_lock.release()
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items and not request.dry_run:
             request_id = self._impressions.enqueue(
@@ -411,18 +411,18 @@ class ModelHandlers:
             self._explain_permits.release()
         return encode_explanation(found, request.request_id)
 
-    def _acquire_compute_lock(self, model: str, caller: Caller, turns: Turns) -> None:
+    def _acquire_compute_lock(self, model: str, caller: Caller, lock: ComputeLock) -> None:
         """Check the requested model name and acquire the compute lock, which the caller must release."""
         _check_caller_active(caller)
         self._check_model(model)
-        if turns.acquire(blocking=False):
+        if lock.acquire(blocking=False):
             return
-        if not turns.acquire(timeout=_time_left_s(caller)):
+        if not lock.acquire(timeout=_time_left_s(caller)):
             raise TooLateError
         try:
             _check_caller_active(caller)
         except TooLateError:
-            turns.release()
+            lock.release()
             raise
 
     def _describe_model(self, requested: str) -> pb.GetModelResponse:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.store.opening import open_location
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.predict.predictor import Predictor

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.http_server import HttpServer
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.server.handlers import Turns
+    from trilith.serving.server.handlers import ComputeLock
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.server.request_counts import RequestCounts
     from trilith.serving.server.traffic_split import TrafficSplit
@@ -68,7 +68,7 @@ class PredictServer(ModelServer):
         )
         self._clock = clock
         self._while_serving = ExitStack()
-        self._own_handlers = self._build_handlers(predictor)
+        self._own_handlers = self._build_handlers(predictor, lock=None, own=None)
         router = self.router = ModelRouter(
             self._own_handlers, self.config.split_columns, predictor.spec.missing
         )
@@ -144,7 +144,7 @@ class PredictServer(ModelServer):
 
         Its replica must be ready, unless it is the server's own. Raises the same errors as Predictor.predict().
         """
-        answers = self._build_handlers(predictor, self._own_handlers.turns, own)
+        answers = self._build_handlers(predictor, self._own_handlers.compute_lock, own)
         if own is not None and answers.recommender is not None:
             answers.recommender.items.add_availability_rule(own)
         if predictor.replica is self._predictor.replica and not predictor.replica.ready:
@@ -200,7 +200,7 @@ class PredictServer(ModelServer):
         return HttpServer(services, SystemClock(), config.tls)
 
     def _build_handlers(
-        self, predictor: Predictor, turns: Turns | None = None, own: RecommendSettings | None = None
+        self, predictor: Predictor, lock: ComputeLock | None, own: RecommendSettings | None
     ) -> ModelHandlers:
         default = RecommendSettings(predictor.spec.recommended or "")
         search = {key: getattr(own or default, key) for key in ("shortlist", "exact_up_to")}
@@ -213,7 +213,7 @@ class PredictServer(ModelServer):
             self.config.max_ids,
             self.config.parallel_predictions,
             impressions=self._impressions,
-            turns=turns,
+            lock=lock,
             recommend=replace(self.config.recommend or default, **search),
             random_share=self.config.random_share,
         )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class LogFeed:
-    """A BlockFeed; whoever seals a shard appends its block."""
+    """A BlockReceiver; whoever seals a shard appends its block."""
 
     def __init__(self, shards: Sequence[Shard], max_blocks: int = 600) -> None:
         self._shards = shards

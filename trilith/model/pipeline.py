@@ -31,7 +31,7 @@ from trilith.model.stages.stage import (
     OffsetStage,
     OutputStage,
     PipelineSpec,
-    Stage,
+    PipelineStage,
 )
 from trilith.model.stages.tiers import BaseModelStage
 from trilith.ps.messages import BATCH_SHARE
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from trilith.model.model import DenseShape, LayeredOutputs, Model, OwnLossModel
 
 # All stages, in the order in which they run.
-STAGES: list[type[Stage]] = [
+STAGES: list[type[PipelineStage]] = [
     StatisticsFilter,
     Normaliser,
     BaseModelStage,
@@ -76,7 +76,7 @@ class Pipeline:
         self,
         make_core: Callable[[FeatureLayout], Model],
         spec: PipelineSpec,
-        kinds: Sequence[type[Stage]] = STAGES,
+        kinds: Sequence[type[PipelineStage]] = STAGES,
     ) -> None:
         """Build the stages that `spec` uses, and a core for the inputs that they produce."""
         self.spec, self.loss = spec, spec.loss
@@ -152,7 +152,7 @@ class Pipeline:
         return lead + self.spec.layout.dim_of(table, self.row_width - lead)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]
+        parts: list[Model | PipelineStage | BaseRate] = [self.core, *self.inputs, self._base_rate]
         parts += [*self.offsets, *self.outputs]
         shapes = {name: shape for part in parts for name, shape in part.dense_shapes().items()}
         return shapes | extremes_variable_shapes(self.loss)

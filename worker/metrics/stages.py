@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 # read: waiting for the stream. pull, push: sending to shards and waiting for them. wait: paused, or waiting
 # for a desired state or a replacement shard.
-Stage = Literal["read", "pull", "compute", "push", "wait"]
+WorkerStage = Literal["read", "pull", "compute", "push", "wait"]
 
 
 class StageTimer:
@@ -24,13 +24,13 @@ class StageTimer:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.backlog = Backlog()
-        self.at: Stage = "wait"
-        self._seconds: dict[str, float] = dict.fromkeys(get_args(Stage), 0.0)
+        self.at: WorkerStage = "wait"
+        self._seconds: dict[str, float] = dict.fromkeys(get_args(WorkerStage), 0.0)
         self._stage_began_s = clock.monotonic_s()
         after_compile(self.record_progress)
 
     @contextmanager
-    def measure(self, stage: Stage) -> Iterator[None]:
+    def measure(self, stage: WorkerStage) -> Iterator[None]:
         """Attribute the time spent in the `with` block to a stage, even if the block raises."""
         began_s = self.clock.monotonic_s()
         self.at = stage
@@ -39,7 +39,7 @@ class StageTimer:
         finally:
             self._seconds[stage] += self.clock.monotonic_s() - began_s
 
-    def add(self, stage: Stage, seconds: float) -> None:
+    def add(self, stage: WorkerStage, seconds: float) -> None:
         self._seconds[stage] += seconds
 
     def record_progress(self, at_s: float | None = None) -> None:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
-    from trilith.ps.net.feed import Connect
+    from trilith.ps.net.receiver import Connect
     from trilith.ps.net.routing_table import Leader
     from trilith.ps.store.tasks import RunTasks
     from trilith.ps.stream import Positions

@@ -31,8 +31,8 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.errors import ModelError
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.net.routing_table import RoutingTable
+from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.inventory import age_sort_key
@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
-    from trilith.ps.net.feed import Connect
-    from trilith.ps.net.feed_source import BlockSource
+    from trilith.ps.net.block_source import BlockSource
+    from trilith.ps.net.receiver import Connect
     from trilith.ps.net.routing_table import Leader
     from trilith.ps.store.manifest import Manifest
     from trilith.serving.heartbeat import ReplicaCoordination, ReplicaHeartbeat

@@ -14,8 +14,8 @@ from trilith.base.backoff import RetryDelays
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.client import RoutingClient
-from trilith.ps.net.feed import LeaderFeed
-from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.net.receiver import LeaderReceiver
+from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
 
@@ -44,7 +44,7 @@ class Reader:
 
     def __init__(self, leaders: Leaders, *, store: bool = True, poll_s: float = 0.02) -> None:
         self.replica = build_replica(leaders.specs, ManualClock())
-        self.feed = LeaderFeed(
+        self.feed = LeaderReceiver(
             leaders.routing_table,
             leaders.connect,
             store=stored_blocks(leaders) if store else None,

@@ -17,7 +17,7 @@ from tests.ps.store.models import TABLES, all_fids, push, specs
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import BlockError, SpecError
-from trilith.ps.net.feed import LeaderFeed
+from trilith.ps.net.receiver import LeaderReceiver
 from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.shard.shard import Shard
 from trilith.serving.replica.follower import Follower
@@ -147,7 +147,7 @@ def test_leaders_are_followed_over_the_network() -> None:
     held.seal()
     with serve(held) as server:
         routing_table = RoutingTable((1, 1), (Leader(0, server.address, 1),))
-        feed = LeaderFeed(routing_table, lambda *_: remote(server))
+        feed = LeaderReceiver(routing_table, lambda *_: remote(server))
         replica = build_replica([spec], ManualClock())
         follower = Follower(replica, feed, poll_s=3600.0)
         feed.on_new_block(follower.wake)

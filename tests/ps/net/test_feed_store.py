@@ -11,8 +11,8 @@ from tests.conditions import until
 from tests.ps.net.readers import WAIT_S, assert_equal, reading, stored_blocks
 from tests.ps.pieces import assemble_base
 from trilith.base.errors import BlockGapError, ForeignBlockError, PsError
-from trilith.ps.net.feed import LeaderFeed
-from trilith.ps.net.feed_source import FallbackSource
+from trilith.ps.net.block_source import FallbackSource
+from trilith.ps.net.receiver import LeaderReceiver
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.names import base_name
 from trilith.serving.replica.follower import Follower
@@ -83,7 +83,7 @@ def test_blocks_evicted_from_the_leader_log_come_from_the_store(leaders: Leaders
         reader.feed.close()  # as if it had hung all the while
         leaders.save()
         leaders.reconnect_all()
-        again = LeaderFeed(
+        again = LeaderReceiver(
             leaders.tell(), leaders.connect, store=stored_blocks(leaders), wait_s=WAIT_S
         )
         follower = Follower(reader.replica, again, poll_s=0.01)

@@ -8,8 +8,8 @@ from tests.conditions import until
 from trilith.base.backoff import RetryDelays
 from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Block, Cursor
-from trilith.ps.net import feed_watch
-from trilith.ps.net.feed_watch import BlockPrefetcher
+from trilith.ps.net import block_prefetcher
+from trilith.ps.net.block_prefetcher import BlockPrefetcher
 
 pytestmark = pytest.mark.system
 
@@ -31,7 +31,7 @@ class Moved:
 
 def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
     """Until it answers again."""
-    monkeypatch.setattr(feed_watch, "_DELAYS", RetryDelays(max_s=0.001))
+    monkeypatch.setattr(block_prefetcher, "_DELAYS", RetryDelays(max_s=0.001))
 
     def look_up() -> None:
         source.faults.append(watch.fault)

@@ -14,7 +14,7 @@ from tests.ps.store.models import commit
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store import compaction
 from trilith.ps.store import maintenance as maintenance_module

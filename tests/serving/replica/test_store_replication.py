@@ -195,7 +195,7 @@ class Leaders:
 
     def __init__(self, scheduler, replica, monkeypatch, *, has_checkpoints=True):
         self.scheduler, self.feeds, self.stored = scheduler, [], Stored(scheduler)
-        monkeypatch.setattr(replication_module, "LeaderFeed", self.open)
+        monkeypatch.setattr(replication_module, "LeaderReceiver", self.open)
         monkeypatch.setattr(
             replication_module, "make_store_factories", lambda *_, **__: replica.store_factories
         )

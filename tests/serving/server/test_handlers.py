@@ -211,7 +211,7 @@ def test_canceled_or_expired_calls_are_not_computed(world: World) -> None:
     model, request = server.router.decode(row_wise_request(CONTEXT, TWO).SerializeToString())
     with pytest.raises(TooLateError, match="before the response was ready"):
         model.predict(request, Caller(waits=False))
-    with model.turns, pytest.raises(TooLateError):
+    with model.compute_lock, pytest.raises(TooLateError):
         model.predict(request, Caller(left_s=0.0))
     labels = {"method": "Predict", "code": "DEADLINE_EXCEEDED"}
     counted = server.metrics.registry.get_sample_value("trilith_serving_requests_total", labels)

@@ -45,7 +45,7 @@ class PipelineSpec:
     full_step: int = 1
 
 
-class Stage:
+class PipelineStage:
     """A step before or after the core. Its state, if any, is the dense variable `variable`. Not thread-safe."""
 
     name: str
@@ -61,7 +61,7 @@ class Stage:
         return {}
 
 
-class InputStage(Stage, ABC):
+class InputStage(PipelineStage, ABC):
     """A stage that transforms the numeric inputs. `layout` describes its output, which the next stage gets."""
 
     # The names of the inputs for which the core must not learn a linear weight.
@@ -76,7 +76,7 @@ class InputStage(Stage, ABC):
         """Add apply() to an ONNX graph."""
 
 
-class OffsetStage(Stage, ABC):
+class OffsetStage(PipelineStage, ABC):
     """A stage that adds to the core's logits. The core trains on the errors of the sum."""
 
     @abstractmethod
@@ -95,7 +95,7 @@ class OffsetStage(Stage, ABC):
         """Load any data that a replica needs before it serves these changed variables."""
 
 
-class OutputStage(Stage, ABC):
+class OutputStage(PipelineStage, ABC):
     """A stage that corrects the logits of one label, given the untransformed inputs.
 
     The core trains without the correction.

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.net.feed_store import StoredBlocks
     from trilith.ps.net.selection import Selection
+    from trilith.ps.net.stored_blocks import StoredBlocks
 
 
 class BlockSource(Protocol):

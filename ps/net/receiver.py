@@ -1,4 +1,4 @@
-"""A feed that delivers model updates from each shard's leader to a serving replica in another process."""
+"""A receiver that delivers model updates from each shard's leader to a serving replica in another process."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.net.feed_source import FallbackSource, SourceCounts
-from trilith.ps.net.feed_watch import WAIT_S, BlockPrefetcher
+from trilith.ps.net.block_prefetcher import WAIT_S, BlockPrefetcher
+from trilith.ps.net.block_source import FallbackSource, SourceCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from trilith.ps.block.block import Block
-    from trilith.ps.net.feed_source import BlockSource
-    from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.block_source import BlockSource
     from trilith.ps.net.routing_table import Leader, RoutingTable
     from trilith.ps.net.selection import Selection
+    from trilith.ps.net.stored_blocks import StoredBlocks
 
     # Connects to a shard's leader, given the total number of shards.
     Connect = Callable[[Leader, int], BlockSource]
 
 
 @dataclass(frozen=True, slots=True)
-class FeedStatus:
+class ReceiverStatus:
     """The number of model updates received from each source, and the errors of shards that send none."""
 
     counts: SourceCounts
@@ -42,7 +42,7 @@ class FeedStatus:
 
 @dataclass
 class _FollowedShard:
-    """The feed's state for one shard. `missed` is set until the updates from a pause have been delivered.
+    """The receiver's state for one shard. `missed` is set until the updates from a pause have been delivered.
 
     live_base: The version of the last snapshot from a leader, which may include unpublished updates.
     """
@@ -55,8 +55,8 @@ class _FollowedShard:
     live_base: Cursor | None = None
 
 
-class LeaderFeed:
-    """A BlockFeed that receives model updates from each shard's current leader, with one thread per shard.
+class LeaderReceiver:
+    """A BlockReceiver that receives model updates from each shard's current leader, with one thread per shard.
 
     Updates missed during a pause are merged into one, so that a state that was rolled back is never served.
 
@@ -92,11 +92,11 @@ class LeaderFeed:
         ]
 
     def on_new_block(self, callback: Callable[[], None]) -> None:
-        """Set a callback, such as Follower.wake, that a feed thread calls for every new block."""
+        """Set a callback, such as Follower.wake, that a receiver thread calls for every new block."""
         self._on_update = callback
 
     def on_leader_moved(self, callback: Callable[[], None]) -> None:
-        """Set a callback that a feed thread calls when a leader has moved and a new routing table is needed."""
+        """Set a callback that a receiver thread calls when a leader has moved and a new routing table is needed."""
         self._on_moved = callback
 
     def set_routing_table(self, routing_table: RoutingTable) -> None:
@@ -106,8 +106,8 @@ class LeaderFeed:
                 return
             if routing_table.shard_count != self.routing_table.shard_count:
                 raise SpecError(
-                    f"a feed of model updates for {self.routing_table.shard_count} shard(s) cannot switch "
-                    f"to {routing_table.shard_count} shard(s); create a new feed"
+                    f"a receiver of model updates for {self.routing_table.shard_count} shard(s) cannot switch "
+                    f"to {routing_table.shard_count} shard(s); create a new receiver"
                 )
             self.routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
@@ -193,7 +193,7 @@ class LeaderFeed:
         except PsError:
             return False
 
-    def status(self) -> FeedStatus:
+    def status(self) -> ReceiverStatus:
         """Return the number of model updates received, and each shard's current error."""
         faults = {}
         for shard, followed in enumerate(self._shards):
@@ -201,7 +201,7 @@ class LeaderFeed:
                 faults[shard] = f"shard {shard} currently has no leader"
             elif followed.watch.fault is not None:
                 faults[shard] = followed.watch.fault
-        return FeedStatus(self._counts, faults)
+        return ReceiverStatus(self._counts, faults)
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Stop all threads and close all connections. In-flight calls in other threads fail."""
