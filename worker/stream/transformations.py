@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from trilith.base.clock import Clock
 from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
 from trilith.ingest.sources.passes import skipped_ranges_in_pass
 from trilith.ingest.stream.closing import map_stream
@@ -19,9 +18,8 @@ from trilith.model.columns.computed import nondeterminism_warning, nondeterminis
 from trilith.model.features import FeatureSpec
 from trilith.ps.store.manifest import Skips
 from trilith.ps.stream import EVENT_TIME
-from trilith.worker.settings import TrainingSettings
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import PreparedBatch, prepare_batches
+from trilith.worker.stream.preparation import PreparedBatch
 from trilith.worker.stream.reader import StreamRequest
 
 logger = logging.getLogger(__name__)
@@ -34,21 +32,15 @@ def transform_pass(
     number: int,
     request: StreamRequest,
     examples: ExampleSpec,
-    train: TrainingSettings,
-    clock: Clock,
-    size_at: Callable[[int], int] | None,
+    prepare: Transformation,
     repeat_by_count: Transformation | None,
     replay: Transformation | None,
 ) -> Iterator[PreparedBatch]:
     """Turn the micro-batches of pass `number` into training batches. In the list, None marks an unused transformation."""
-    delay = None if number else train.delay
-    is_loop = train.metrics.loop is not None and not request.is_history
     features = examples.features
     transformations: list[Transformation | None] = [
         partial(drop_unwanted, number=number, request=request, examples=examples),
-        lambda records: prepare_batches(
-            records, examples, clock, size_at, train.unique, delay, keeps_raw=is_loop
-        ),
+        prepare,  # worker.stream.preparation turns each MicroBatch into a PreparedBatch
         partial(check_determinism, features=features) if features.computed else None,
         repeat_by_count,
         replay,

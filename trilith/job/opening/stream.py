@@ -76,9 +76,16 @@ def open_stream(
         if size_at is not None and plan.train.density is not None:
             size_at = lambda _: plan.train.batch_size  # noqa: E731  # grown batches are read one by one
         repeat = _make_repeat_counting(plan, clock, request).apply_to if has_counts else None
-        batches = transform_pass(
-            stream, number, request, plan.examples, plan.train, clock, size_at, repeat, replay
+        prepare = partial(
+            prepare_batches,
+            examples=plan.examples,
+            clock=clock,
+            size_at=size_at,
+            unique=plan.train.unique,
+            delay=None if number else plan.train.delay,
+            keeps_raw=plan.train.metrics.loop is not None and stage != "history",
         )
+        batches = transform_pass(stream, number, request, plan.examples, prepare, repeat, replay)
         yield number, batches
 
 
