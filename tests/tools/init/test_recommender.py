@@ -201,11 +201,21 @@ def test_the_same_item_on_a_later_day_is_a_return_even_without_another_item_betw
     assert draft.sections["model"]["repeats"]
 
 
-@pytest.mark.parametrize("is_grouped", [False, True])
-def test_a_day_of_events_that_is_grouped_by_item_gets_a_note(tmp_path, is_grouped):
-    rows = np.argsort(ITEMS) if is_grouped else np.arange(N)
-    days = 86_400 * (20_000 + np.arange(N) % 3)
-    draft = draft_from_columns(
-        tmp_path, {"ts": days[rows], "user": USERS[rows], "item": ITEMS[rows]}
-    )
-    assert any("grouped by item" in note for note in draft.notes) == is_grouped
+@pytest.mark.parametrize(
+    ("dates", "reason"),
+    [
+        ([f"6-{1 + row % 28}" for row in range(N)], "6-1 is not a date with a year"),
+        ([f"2025-06-{10 + row % 9}" if row % 4 else "" for row in range(N)], "25% of its times"),
+    ],
+)
+def test_unusable_dates_get_their_reason_and_the_log_is_shuffled(tmp_path, dates, reason):
+    draft = draft_from_columns(tmp_path, {"ts": None, "date": dates})
+    assert reason in draft.notes[0]
+    assert reason in draft.left_out[0].reason
+    assert draft.sections["source"]["shuffle"] is True
+
+
+def test_repeated_events_of_one_visitor_do_not_make_an_attribute(tmp_path):
+    users, items = np.arange(N) // 10, np.random.default_rng(0).integers(300, size=N // 5).repeat(5)
+    columns = {"user": users, "item": items, "device": users % 3, "color": items % 4}
+    assert [entry.column for entry in draft_from_columns(tmp_path, columns).left_out] == ["device"]

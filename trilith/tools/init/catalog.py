@@ -26,6 +26,7 @@ from trilith.tools.init.attributes import (
 from trilith.tools.init.columns import ColumnProfile, find_column, word_set
 from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
+from trilith.tools.init.event_time import describe_ambiguity
 from trilith.tools.init.features import Feature, uselessness_reason
 from trilith.tools.init.job_text import FEED_COLUMNS
 from trilith.tools.init.label import (
@@ -47,7 +48,7 @@ from trilith.tools.init.recommender import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import Bool
+    from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
 
 # A list of items may name a few of them twice.
@@ -127,11 +128,7 @@ class CatalogDrafter(RecommenderDrafter):
         rows, links = self._arrange_rows(item.name, logged)
         item = self._columns[item.name]
         options = self._options
-        event = (
-            None
-            if options.event == "none"
-            else options.event or ("event" if options.weights else None)
-        )
+        event = options.event or ("event" if options.weights else "none")
         if options.time not in (None, "none"):
             raise InitError(
                 "the file is a list of items, so leave out --time; if it is a log of events, give the "
@@ -150,12 +147,12 @@ class CatalogDrafter(RecommenderDrafter):
             "repeats": bool(options.repeats),
             "catalog_only": True,
         }
-        if event is not None:
+        if event != "none":
             model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
             self._reasons["model.weights"] = f"by {event}; --weight TYPE=NUMBER adds a type"
         self._sections |= {"model": model, "stages": {"catalog_rows": rows}}
         used = [item, *filter(None, map(self._export_column, links))]
-        features += self._infer_attributes(np.zeros_like(item.present), item, model["item"], used)
+        features += self._infer_attributes(np.full_like(item.codes, -1), item, model["item"], used)
         source = self._sections["source"]
         if (
             source["format"] in ("csv", "tsv")
@@ -274,19 +271,19 @@ class CatalogDrafter(RecommenderDrafter):
         feature = infer_attribute(column, kind, varies=_varies(column, item))
         if "date_format" in feature.entry and len(formats := date_formats(column)) > 1:
             if self._options.time_format not in formats:
-                raise InitError(f"{column.name}: {_ambiguity(formats)}")
+                raise InitError(f"{column.name}: {describe_ambiguity(*formats)}")
             feature.entry["date_format"] = self._options.time_format
         return feature
 
     def _exclusion_reason(
-        self, column: ColumnProfile, has_id: Bool, item: ColumnProfile
+        self, column: ColumnProfile, visitors: I64, item: ColumnProfile
     ) -> str | None:
-        del has_id
+        del visitors
         model, values = self._sections["model"], column.values[:200]
         if column.name in {*FEED_COLUMNS, *map(model.get, ("user", "guest", "event"))}:
             return "a feed reserves this name; rename the column to use it"
         if len(formats := date_formats(column)) > 1 and self._options.time_format not in formats:
-            return _ambiguity(formats)
+            return describe_ambiguity(*formats)
         kind = infer_attribute(column, None).entry["kind"] if values else None
         useless = uselessness_reason(column, is_complete=self._sample.is_complete)
         # Distinct prices and dates are no row IDs, even if the file is sorted by them.
@@ -315,10 +312,6 @@ class CatalogDrafter(RecommenderDrafter):
             if is_unique and kind == "categorical" and not column.has_name_in(GROUPS)
             else None
         )
-
-
-def _ambiguity(formats: Sequence[str]) -> str:
-    return f"its dates are ambiguous; give --time-format '{formats[0]}' or '{formats[1]}'"
 
 
 def _id_rank(column: ColumnProfile) -> int:

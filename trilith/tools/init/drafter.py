@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
+from shlex import quote
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.event_time import (
     DAY_US,
-    check_day_month_order,
     choose_event_time,
+    describe_ambiguity,
     needs_sorting,
     parse_times,
+    time_problem,
 )
 from trilith.tools.init.features import KINDS
 from trilith.tools.init.text_format import FormatOptions
@@ -74,17 +74,9 @@ class Options:
 
     @property
     def wants_recommender(self) -> bool:
-        given = (
-            self.user,
-            self.guest,
-            self.event,
-            self.weights or None,
-            self.repeats,
-            self.catalog,
-            self.available,
-            self.has_catalog_rules or None,
-        )
-        return self.model == RECOMMENDER or any(option is not None for option in given)
+        given = self.user, self.guest, self.event, self.repeats, self.catalog, self.available
+        is_implied = self.model == RECOMMENDER or bool(self.weights) or self.has_catalog_rules
+        return is_implied or any(option is not None for option in given)
 
     @property
     def wants_label(self) -> bool:
@@ -165,7 +157,13 @@ class Drafter:
 
     def _select_event_time(self) -> TimeColumn | None:
         name, form = self._options.time, self._options.time_format
-        time = choose_event_time(list(self._times.values()))
+        # A closed loop needs even a constant date, which separates its history from the live events.
+        is_complete = self._sample.is_complete and not self._options.online
+        problems = {
+            key: time_problem(column, self._times.get(key), is_complete=is_complete)
+            for key, column in self._columns.items()
+        }
+        time = choose_event_time([times for key, times in self._times.items() if not problems[key]])
         if name == "none" and name not in self._columns:
             time = None
         elif name is not None or form is not None:
@@ -182,14 +180,17 @@ class Drafter:
                 )
         if time is None:
             self._reasons["event_time"] = "none; sorted or grouped records are shuffled"
+            self._notes += [
+                f"{key} is not the event time, because {problem}; fix that, or give --time {quote(key)}"
+                for key, problem in problems.items()
+                if problem and name is None and len(self._columns[key].values) > 1
+            ]
             return None
-        check_day_month_order(time)
+        if time.rival is not None:
+            raise InitError(f"{time.column.name}: {describe_ambiguity(time.format, time.rival)}")
         self._sections["event_time"] = time.section
-        first, last = (
-            np.datetime64(int(time_us), "us")
-            for time_us in (time.valid_times_us.min(), time.valid_times_us.max())
-        )
-        reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
+        days_seen = time.valid_times_us.astype("M8[us]").astype("M8[D]")
+        reason = f"from {days_seen.min()} to {days_seen.max()}"
         if not time.has_calendar_dates:
             reason = "not dates, so read as time since the start"
         if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):

@@ -19,7 +19,6 @@ from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import word_set
-from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -70,13 +69,9 @@ class TimeColumn:
         return int(last - first)
 
     @property
-    def ordered_fraction(self) -> float:
-        """The share of records that are not older than the previous record."""
-        return (
-            float((np.diff(self.valid_times_us) >= 0).mean())
-            if len(self.valid_times_us) > 1
-            else 1.0
-        )
+    def is_ordered(self) -> bool:
+        """Whether hardly any record is older than the previous record."""
+        return bool((np.diff(self.valid_times_us) < 0).sum() < 0.01 * len(self.valid_times_us))
 
     @property
     def section(self) -> dict[str, str]:
@@ -109,17 +104,25 @@ def parse_times(
     return TimeColumn(column, best[0], times, *best[1:2])
 
 
-def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
-    """Return the time at which the records' events happened, or None if no column seems to hold it."""
-    usable = [
-        candidate
-        for candidate in candidates
-        if len(candidate.valid_times_us) >= 0.9 * len(candidate.us)
-        and (
-            candidate.ordered_fraction > 0.99
-            or not candidate.column.name_has_any_word(_OTHER_TIMES)
+def time_problem(
+    column: ColumnProfile, times: TimeColumn | None, *, is_complete: bool
+) -> str | None:
+    """Return why a column cannot be the event time, although its name or its values suggest times."""
+    if times is None:
+        is_named = column.values and {*column.words[-1:]} & {*_STAMPS, "date"}
+        return (
+            f"{column.values[0]} is not a date with a year in a known format" if is_named else None
         )
-    ]
+    if (invalid := np.mean(times.us < 0)) > 0.1:
+        return f"{invalid:.0%} of its times are missing or invalid"
+    if is_complete and not times.span_us:
+        return "it is constant"
+    is_other = column.name_has_any_word(_OTHER_TIMES) and not times.is_ordered
+    return "its name suggests a time other than the event's" if is_other else None
+
+
+def choose_event_time(usable: Sequence[TimeColumn]) -> TimeColumn | None:
+    """Return the column that most likely holds the time of the records' events, if there is any."""
     most = max((len(candidate.column.values) for candidate in usable), default=0)
     return max(
         usable,
@@ -128,7 +131,7 @@ def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
             candidate.has_calendar_dates,
             len(candidate.column.values) > 0.01 * most,
             candidate.column.name_has_any_word(_EVENTS),
-            candidate.ordered_fraction > 0.99,
+            candidate.is_ordered,
             len(candidate.column.values) > 0.8 * most,
             # A label becomes known after its event.
             -np.median(candidate.valid_times_us),
@@ -137,13 +140,8 @@ def choose_event_time(candidates: Sequence[TimeColumn]) -> TimeColumn | None:
     )
 
 
-def check_day_month_order(times: TimeColumn) -> None:
-    """Raise InitError if the day and the month could be swapped."""
-    if times.rival is not None:
-        raise InitError(
-            f"the dates in {times.column.name}, such as {times.column.values[0]}, are ambiguous; give "
-            f"--time-format '{times.format}' or --time-format '{times.rival}'"
-        )
+def describe_ambiguity(first: str, other: str) -> str:
+    return f"its dates are ambiguous; give --time-format '{first}' or --time-format '{other}'"
 
 
 def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool:

@@ -99,7 +99,7 @@ def find_label_column(
         names = ", ".join(column.name for column in flags)
         raise InitError(
             f"the label is not obvious; give --label with a column such as {names}, or --model "
-            "recommender for a log of positive events"
+            "recommender for a log of positive events. For a list of items, give --online and --item"
         )
     raise NoLabelError(
         f"no column looks like a label; give --label with one of {', '.join(columns)}"

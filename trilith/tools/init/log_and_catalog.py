@@ -128,7 +128,7 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
     ids = [feature for feature in log.features if "attribute_of" not in feature.entry]
     taken = {*(feature.entry["name"] for feature in ids), log.sections["event_time"].get("column")}
     # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
-    taken |= {entry.column for entry in log.left_out if entry.reason == NOT_OF_ITEM}
+    taken |= {entry.column for entry in log.left_out if NOT_OF_ITEM in entry.reason}
     attributes = {
         feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
         for feature in (*log.features, *catalog.features)

@@ -10,7 +10,6 @@ import pyarrow as pa
 
 from trilith.job.data_notes.ids import find_placeholders
 from trilith.job.data_notes.label_leakage import normalized_ranks
-from trilith.job.recipe.row_order import are_items_sorted
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
@@ -25,13 +24,13 @@ from trilith.tools.init.columns import (
 )
 from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
 from trilith.tools.init.errors import InitError, NoIdsError
-from trilith.tools.init.event_time import DAY_US
+from trilith.tools.init.event_time import DAY_US, time_problem
 from trilith.tools.init.features import Feature, infer_feature, uselessness_reason
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from trilith.base.arrays import Bool
+    from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.event_time import TimeColumn
 
@@ -76,8 +75,6 @@ NOT_OF_ITEM = "it does not describe the item"
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
-# Events are grouped if this share of them, beyond chance, follows another user's event with the same item.
-_GROUPED = 0.1
 
 
 class RecommenderDrafter(Drafter):
@@ -90,36 +87,33 @@ class RecommenderDrafter(Drafter):
         self._check_options()
         user, item = self._find_user_and_item(are_named=are_named)
         user = self._without_placeholders(user, item)
-        # A constant date, such as that of the export, would hide that the rows are sorted.
-        self._times = {
-            name: times
-            for name, times in self._times.items()
-            if times.column not in (user, item)
-            and (len(times.column.values) > 1 or not self._sample.is_complete)
-        }
+        for column in self._columns.values():
+            if column in (user, item) or (len(column.values) == 1 and self._sample.is_complete):
+                self._times.pop(column.name, None)
         time = self._select_event_time()
         if time is None:
-            self._order_without_times(user, item)
+            self._order_without_times()
         features = [id_feature(user, "user"), id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
         used = [user, item, *([] if time is None else [time.column])]
-        has_id = user.present
+        visitors = user.codes
         if (guest := self._find_guest_column(user, used)) is not None:
             features.append(id_feature(guest, "guest"))
-            model["guest"], has_id = features[-1].entry["name"], has_id | guest.present
+            model["guest"] = features[-1].entry["name"]
+            visitors = np.where(
+                guest.present & ~user.present, guest.codes + len(visitors), visitors
+            )
             used.append(guest)
         event = self._event_column(item, used)
         model["repeats"] = self._infer_allow_repeats(user, item, time, event)
         if event is not None:
             model |= {"event": event.name, "weights": self._infer_event_weights(event, user)}
             used.append(event)
-        features += self._infer_attributes(has_id, item, model["item"], used)
+        features += self._infer_attributes(visitors, item, model["item"], used)
         self._add_caveats(time, used)
-        if time is not None:
-            self._note_grouped_items(user, item, time)
         self._set_max_unusable(1 - item.present.mean(), "item")
-        if (anonymous := 1 - has_id.mean()) > 0.01:
+        if (anonymous := np.mean(visitors < 0)) > 0.01:
             self._notes.append(
                 f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
                 "attributes; if another column identifies their order or visitor, give it as --guest"
@@ -144,19 +138,14 @@ class RecommenderDrafter(Drafter):
         self._columns = {**self._columns, user.name: known}
         return known
 
-    def _order_without_times(self, user: ColumnProfile, item: ColumnProfile) -> None:
-        """Use the order of the file as time, unless it is sorted, perhaps by a column that the job does not read."""
+    def _order_without_times(self) -> None:
         self._sections["event_time"] = {"records_per_s": 1}
-        self._reasons["event_time"] = "none; records are read in file order, a second apart"
-        keys = [
-            column.numbers[user.present]
-            for column in self._columns.values()
-            if column.numbers is not None and (column is item or not _counts_steps(column, user))
-        ]
-        if are_items_sorted(user.codes[user.present], item.codes[user.present], keys):
-            self._sections["source"]["shuffle"] = self._options.time != "none"
-            if self._options.time != "none":
-                self._reasons["event_time"] = "none; the items are sorted, so records are shuffled"
+        self._sections["source"]["shuffle"] = self._options.time != "none"
+        self._reasons["event_time"] = (
+            "none; records are read in file order, a second apart"
+            if self._options.time == "none"
+            else "none, so records are shuffled; if they are in time order, give --time none"
+        )
 
     def _check_options(self) -> None:
         if self._options.wants_label:
@@ -226,21 +215,6 @@ class RecommenderDrafter(Drafter):
                 "with a basket ID and one item on each line; otherwise, give --user and --item"
             )
 
-    def _note_grouped_items(
-        self, user: ColumnProfile, item: ColumnProfile, time: TimeColumn
-    ) -> None:
-        """Warn if events with equal times are grouped by item, because sorting by time keeps that order."""
-        ties = np.random.default_rng(0).random(len(time.us))
-        in_file, by_chance = (
-            np.sum((np.diff(item.codes[rows]) == 0) & (np.diff(user.codes[rows]) != 0))
-            for rows in (np.argsort(time.us, kind="stable"), np.lexsort((ties, time.us)))
-        )
-        if in_file > by_chance + _GROUPED * len(ties):
-            self._notes.append(
-                f"events with the same {time.column.name} are grouped by {item.name}, which can distort "
-                "the hit rates; shuffle the rows of the file before you train"
-            )
-
     def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
         if time is not None and not (time.valid_times_us % DAY_US).any():
             self._notes.append(
@@ -262,16 +236,18 @@ class RecommenderDrafter(Drafter):
     ) -> ColumnProfile | None:
         """Return the column that identifies a visitor in the records without a user, if there is one."""
         if (name := self._options.guest) is not None:
-            column = find_column(self._columns, name, "--guest")
-            if column in used:
-                raise InitError(f"--guest: {column.name} is already the user, the item or the time")
-            return column
+            return self._given_column(name, "--guest", used)
         free = [
             column
             for column in self._unused_columns(used)
             if (column.present & ~user.present).mean() > 0.01
         ]
         return best_column_by_name(list(filter(may_be_id, free)), [_GUEST_WORDS, _SESSION_WORDS])
+
+    def _given_column(self, name: str, option: str, used: Sequence[ColumnProfile]) -> ColumnProfile:
+        if (column := find_column(self._columns, name, option)) in used:
+            raise InitError(f"{option}: {name} has another role; name a column of its own")
+        return column
 
     def _unused_columns(self, used: Collection[ColumnProfile]) -> list[ColumnProfile]:
         """Return the columns that are neither used nor dropped."""
@@ -312,12 +288,9 @@ class RecommenderDrafter(Drafter):
     ) -> ColumnProfile | None:
         name = self._options.event
         if name is not None and (name != "none" or name in self._columns):
-            column = find_column(self._columns, name, "--event")
-            if column in used or not 0 < len(column.values) <= _MOST_TYPES:
-                raise InitError(
-                    f"--event: {column.name} must be a column of its own with 1 to {_MOST_TYPES} types "
-                    "of events, such as view and purchase"
-                )
+            column = self._given_column(name, "--event", used)
+            if not 0 < len(column.values) <= _MOST_TYPES:
+                raise InitError(f"--event: {name} must have 1 to {_MOST_TYPES} types, such as view")
             return column
         found = [
             column
@@ -345,9 +318,7 @@ class RecommenderDrafter(Drafter):
         given = self._options.weights
         types = [event.values[at] for at in np.argsort(-event.counts, kind="stable")]
         usual = {kind: _default_event_weight(kind) for kind in types if kind not in given}
-        weights = {kind: given[kind] if kind in given else usual[kind][0] for kind in types} | {
-            **given
-        }
+        weights = {kind: _default_event_weight(kind)[0] for kind in types} | {**given}
         if max(weights[kind] for kind in types) <= 0:
             raise InitError(f"no type of {event.name} exceeds the weight 0; give --weight TYPE=1")
         for weight in (1, 0):
@@ -363,7 +334,7 @@ class RecommenderDrafter(Drafter):
         return weights
 
     def _infer_attributes(
-        self, has_id: Bool, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
+        self, visitors: I64, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
         kinds = self._feature_kind_overrides()
         features, blanks = [], set[str]()
@@ -372,18 +343,13 @@ class RecommenderDrafter(Drafter):
             if column in used:
                 continue
             is_kept = name in self._kept or column is stock
-            reason = None if is_kept else self._exclusion_reason(column, has_id, item)
-            if name in self._dropped or reason:
-                self._excluded.append(
-                    ExcludedColumn(name, "as given" if name in self._dropped else str(reason))
-                )
+            reason = None if is_kept else self._exclusion_reason(column, visitors, item)
+            if reason := "as given" if name in self._dropped else reason:
+                self._excluded.append(ExcludedColumn(name, reason))
                 continue
             feature = self._attribute(column, item, kinds.get(name))
             if column is stock:
-                is_count = column.numbers is not None and column.values[0].lower() not in (
-                    "true",
-                    "false",
-                )
+                is_count = column.numbers is not None and not column.values[0].isalpha()
                 kind = kinds.get(name, "numeric" if is_count else "categorical")
                 feature = Feature(
                     infer_attribute(column, kind).entry,
@@ -399,7 +365,7 @@ class RecommenderDrafter(Drafter):
                 entry["keep_names"] = True
             features.append(Feature(entry, "as given" if name in self._kept else feature.reason))
             blanks.update(column.missing_markers if entry["kind"] == "numeric" else ())
-            if entry["kind"] == "numeric" and has_id.any() and "date_format" not in entry:
+            if entry["kind"] == "numeric" and visitors.max() >= 0 and "date_format" not in entry:
                 # In a log, a price such as "on request" would cost the event.
                 numbers = parse_numbers(pa.array(column.values, pa.string())).values
                 blanks.update(column.values[at] for at in np.flatnonzero(np.isnan(numbers))[:20])
@@ -413,14 +379,12 @@ class RecommenderDrafter(Drafter):
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         """Return the column for serve.recommend.available. A log's stock is outdated, so it must be given."""
         name = self._options.available
-        column = (
-            None if name in (None, "none") else find_column(self._columns, str(name), "--available")
-        )
-        if column is not None and column not in self._unused_columns(used):
-            raise InitError(
-                f"--available: {name} is dropped or has another role; name another column"
-            )
-        if column is not None and is_negated_flag(column):
+        if name is None or name == "none":
+            return None
+        column = self._given_column(name, "--available", used)
+        if column.name in self._dropped:
+            raise InitError(f"--available: {name} is dropped; name another column")
+        if is_negated_flag(column):
             raise InitError(
                 f"--available: {name} would withdraw the items for which it is false; name a column "
                 f"that is true for available items, or filter by {name} in requests"
@@ -432,24 +396,22 @@ class RecommenderDrafter(Drafter):
         return infer_attribute(column, kind)
 
     def _exclusion_reason(
-        self, column: ColumnProfile, has_id: Bool, item: ColumnProfile
+        self, column: ColumnProfile, visitors: I64, item: ColumnProfile
     ) -> str | None:
         if useless := uselessness_reason(column, is_complete=self._sample.is_complete):
             return useless
-        if column.name in self._times and (
-            _per_item_consistency(column, item) < 0.99 or len(date_formats(column)) > 1
-        ):
-            return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
-        is_in_catalog = not has_id[whole.present].any()
+        consistency, pairs = _per_item_consistency(whole, item, visitors)
+        problem = time_problem(column, times := self._times.get(column.name), is_complete=False)
+        if times and (consistency < 0.99 or len(date_formats(column)) > 1):
+            return problem or "it is a time, but not the event time"
+        is_in_catalog = bool((visitors[whole.present] < 0).all())
         # If items hardly recur, only the name can tell.
-        is_in_catalog |= column.has_name_in(GROUPS) and item.present.sum() - len(item.values) < 10
-        if not (
-            is_in_catalog or _is_price(column, item) or _per_item_consistency(whole, item) > 0.7
-        ):
+        is_in_catalog |= column.has_name_in(GROUPS) and pairs < 10
+        if not (is_in_catalog or _is_price(column, item) or consistency > 0.7):
             if column.name_has_any_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
                 return "its values have no usual weights; give --event and --weight to use it"
-            return NOT_OF_ITEM
+            return f"{NOT_OF_ITEM}, and {problem}" if problem else NOT_OF_ITEM
         is_unique = len(column.values) > 0.9 * len(np.unique(item.codes[column.present]))
         if is_unique and infer_attribute(column, None).entry["kind"] == "categorical":
             return "it only names the item"
@@ -503,20 +465,12 @@ def _default_event_weight(event_type: str) -> tuple[int, bool]:
         return {*filter(pattern.fullmatch, [*words, "".join(words)])}
 
     known = _NEUTRAL.union(*(own for _, own in _WEIGHTS))
-    weight = (
-        0
-        if matching_words(known, "un")
-        else next((w for w, own in _WEIGHTS if matching_words(own)), None)
-    )
+    if matching_words(known, "un"):
+        return 0, True
+    weight = next((weight for weight, own in _WEIGHTS if matching_words(own)), None)
     if weight is None:
         return 1, False
     return (weight, True) if weight <= 1 or matching_words(known) >= {*words} else (0, False)
-
-
-def _counts_steps(column: ColumnProfile, user: ColumnProfile) -> bool:
-    """Return whether a column rises like the number of an event or a visit. A rating has few values, and ties."""
-    rises = np.mean(np.diff(np.asarray(column.numbers)[np.argsort(user.codes, kind="stable")]) > 0)
-    return bool(rises > 0.5 or column.is_id)
 
 
 def _as_strings(lists: ColumnProfile) -> ColumnProfile:
@@ -528,16 +482,18 @@ def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether a column holds the items' changing prices, as opposed to the totals of orders."""
     if "price" not in column.words or column.numbers is None:
         return False
-    return (
-        effect_size(item.codes[column.present], normalized_ranks(column.numbers[column.present]))[0]
-        > 0.5
-    )
+    ranks = normalized_ranks(column.numbers[column.present])
+    return effect_size(item.codes[column.present], ranks)[0] > 0.5
 
 
-def _per_item_consistency(column: ColumnProfile, item: ColumnProfile) -> float:
-    """Return how often two records of one item have the same value, from 0 for chance to 1 for always."""
+def _per_item_consistency(
+    column: ColumnProfile, item: ColumnProfile, visitors: I64
+) -> tuple[float, int]:
+    """Return how often two visitors of an item have the same value (0 is chance, 1 is always), and the number of pairs."""
     rows = np.random.default_rng(0).permutation(np.flatnonzero(column.present & item.present))
     rows = rows[np.argsort(item.codes[rows], kind="stable")]
-    is_same = (np.diff(column.codes[rows]) == 0)[np.diff(item.codes[rows]) == 0]
+    is_other = (np.diff(visitors[rows]) != 0) | (visitors[rows[1:]] < 0)
+    is_same = (np.diff(column.codes[rows]) == 0)[is_other & (np.diff(item.codes[rows]) == 0)]
     chance = float(((column.counts / column.counts.sum()) ** 2).sum())
-    return (float(is_same.mean()) - chance) / (1 - chance) if len(is_same) and chance < 1 else 0.0
+    excess = float(is_same.mean()) - chance if len(is_same) else 0.0
+    return excess / (1 - chance or 1), len(is_same)
