@@ -45,7 +45,7 @@ _SETTLE_S = 3.0
 # How often to list the partitions, which may be slow. A live source is listed more often, to find new partitions soon.
 _POLL_S, _LIVE_POLL_S = 10.0, 1.0
 _SHUFFLED = (
-    "the records have no event time, so they are shuffled; to train in file order, set "
+    "records with equal event times or none are shuffled; to train in file order, set "
     "source.shuffle: false"
 )
 

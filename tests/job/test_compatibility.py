@@ -122,6 +122,7 @@ label delay: {label: {delay: 1h}}
 event_time.column: {event_time: {column: ts}}
 event_time.records_per_s: {event_time: {column: null, unit: null, records_per_s: 1}}
 no event time: {event_time: null}
+no event_time.column: {event_time: null}
 no timestamps: {event_time: {column: null, unit: null, records_per_s: 1}}
 Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic: rows}}
 "stages.history.format: kafka|log": {stages: {history: *kafka}}

@@ -159,7 +159,7 @@ def test_few_positives_at_the_end_of_a_long_file_are_noticed(tmp_path):
 @pytest.mark.parametrize(
     "keys",
     [
-        {"event_time": {"column": "x", "unit": "s"}},
+        {"event_time": {"column": "x", "unit": "s"}, "source": {"follow": True}},
         {"event_time": {"records_per_s": 10}},
         {"source": {"order_by": "x"}},
         {"source": {"follow": True}},

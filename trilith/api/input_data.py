@@ -12,6 +12,7 @@ from trilith.api.table_data import TableData, stream_offset_count
 from trilith.ingest.sources.passes import passes_done
 from trilith.job.recipe.definition import model_definition
 from trilith.job.recipe.resolve import stored_recipe
+from trilith.job.recipe.shuffle import shuffle_rule
 
 if TYPE_CHECKING:
     from trilith.api.file_data import FileData
@@ -62,15 +63,13 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
 def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bool:
     """Return whether a job would shuffle a file with a table's rows."""
     from trilith.ingest.sources.order_check import check_order
-    from trilith.job.recipe.shuffle import shuffle_rule
 
     rule = shuffle_rule(job, plan)
+    if rule is not None and (stored := _newest_checkpoint(plan)):
+        rule = shuffle_rule(job, replace(plan, recipe=stored_recipe(stored[1].description, job)))
     if rule is None or rule.is_forced:
         return rule is not None
-    if not check_order(table.read, table.partitions(), rule.columns, rule.slate, length).is_ordered:
-        return False
-    stored = _newest_checkpoint(plan)
-    return stored is None or stored_recipe(stored[1].description, job).shuffles
+    return check_order(table.read, table.partitions(), rule.columns, rule.slate, length).is_ordered
 
 
 def _newest_checkpoint(plan: Plan) -> tuple[Location, Manifest] | None:

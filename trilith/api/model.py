@@ -126,7 +126,7 @@ class Model:
         Args:
             data: The records. Invalid ones are skipped with a DataWarning.
             y: The labels, if `data` does not have them.
-            shuffle: Whether to train on a table or on sorted files in a seeded random order, if the model has no time.
+            shuffle: Whether to train on a table or on sorted files in a seeded random order. Event times keep their order.
 
         Raises:
             UnusableDataError: If too many records are invalid.

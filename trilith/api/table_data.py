@@ -22,8 +22,8 @@ from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.examples import resolve_event_time, resolve_timestamps
+from trilith.job.recipe.shuffle import shuffle_rule
 from trilith.job.schema.columns import used_columns
-from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.assembly.explode import LABEL
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.source import Source
-    from trilith.job.model_recipe import ModelRecipe
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
@@ -65,7 +64,7 @@ def stream_offset_count(job: LoadedJob, rows: int) -> int:
 
 
 class TableData:
-    """A table in memory. Training sorts it by event time. A table without times is shuffled if `shuffles` is set."""
+    """A table in memory. Training sorts it by event time. If `shuffles` is set, rows without an order are shuffled."""
 
     shuffles = False
 
@@ -104,8 +103,11 @@ class TableData:
         for name in self._omitted_columns(spec, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check_columns(names)
-        if self.shuffles and self._order is None:
-            self._order = self._random_order(job, spec.recipe)
+        if self.shuffles and (job.settings.event_time is None or shuffle_rule(job, spec)):
+            self._order = self._random_order(job, spec)
+            if time := resolve_timestamps(job):
+                by_time = _time_order(self._read_column(time.column).take(self._order), time)
+                self._order = self._order[by_time] if len(by_time) else self._order
         source = self._build_source(job, [*names, *spec.examples.optional_columns])
         for note in check_rounded_ids(spec.examples.features, source.table):
             warn(note)
@@ -207,21 +209,20 @@ class TableData:
         is_sorted = self._order is None or not len(self._order)
         return MemorySource(table if is_sorted else table.take(self._order), names)
 
-    def _random_order(self, job: LoadedJob, recipe: ModelRecipe) -> Any:
-        """Return a seeded permutation of the rows that keeps each slate together, or None if their order matters."""
-        is_forced = recipe.ignores_order.value or has_traits(job.document, "source.shuffle")
-        if job.settings.event_time is not None and not is_forced:
-            return None
+    def _random_order(self, job: LoadedJob, spec: ModelSpec) -> Any:
+        """Return a seeded permutation of the rows that keeps each slate, or each user's sequence, together."""
         rows = np.arange(self.frame.rows)
         order = np.random.default_rng(job.settings.train.seed).permutation(rows)
-        inferred = recipe.inferred_slates.value
+        inferred = spec.recipe.inferred_slates.value
         slate = inferred.column if inferred else job.settings.slate_column
-        if slate is None or not self._has_column(slate):
+        rule = shuffle_rule(job, spec) if spec.task.events else None
+        user = rule.slate if rule and rule.slate != slate else None
+        if (slate := user or slate) is None or not self._has_column(slate):
             return order
         keys = slate_keys(self._read_column(slate), [slate], USUAL_MISSING)
         if inferred:
             keys = inferred.starts(keys, rows, rows).view(np.uint64)
-        return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
+        return np.lexsort((rows if user else order, order[np.unique(keys, return_inverse=True)[1]]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.drawn_negatives

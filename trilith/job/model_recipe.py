@@ -89,6 +89,7 @@ class ModelRecipe(Struct, frozen=True):
     labels: The encoding of each binary label column, such as 0/1 or 1/2, as inferred from the first records.
     inferred_slates: The rule that groups neighboring records into slates, if the data has no slate ID.
     ignores_order: Whether a recommender shuffles its records, because they are sorted by item and have no times.
+    has_grouped_ties: Whether many records share a time, or a recommender's have none, and are grouped by a column.
     item: The feature that identifies a request's candidates. It is stored for loaded models, whose definition lacks
         serve.impressions.item.
 
@@ -115,6 +116,7 @@ class ModelRecipe(Struct, frozen=True):
     labels: Decision[dict[str, str] | None] = Decision(None)
     inferred_slates: Decision[InferredSlates | None] = Decision(None)
     ignores_order: Decision[bool] = Decision(False)
+    has_grouped_ties: bool = False
     shuffles: bool = False
     rates_vectors: bool = False
     fast_layers: bool = False

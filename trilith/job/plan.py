@@ -99,6 +99,7 @@ class Plan(JobConfig):
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
         is_sequence = self.recipe.ignores_order.value and not plan.recipe.ignores_order.value
+        is_sequence |= self.recipe.has_grouped_ties and not plan.recipe.has_grouped_ties
         needs_order = self.shuffles and (is_sequence or not plan.recipe.shuffles)
         if self.open_source is not None and (needs_columns or needs_strings or needs_order):
             shuffles = self.shuffles and not needs_order

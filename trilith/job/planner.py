@@ -26,6 +26,7 @@ from trilith.job.opening.runtime import (
 )
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_delay_folder
+from trilith.job.recipe.shuffle import shuffle_rule
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.sources import CsvSource, TsvSource
 from trilith.job.spec_builder import JobSpecBuilder, adapt_spec_to_stream, build_spec
@@ -106,15 +107,9 @@ def resolve_plan(
         open_source=None if source else reopen,
         data_notes=partial(collect_data_warnings, job, config.examples, workers=workers),
         parses_ids=parses_ids,
-        shuffles=source is None and _may_shuffle(job, config),
+        shuffles=source is None and shuffle_rule(job, config) is not None,
     )
     return _validate_config(plan, job, options, is_live=plan.source.is_live)
-
-
-def _may_shuffle(job: LoadedJob, spec: ModelSpec) -> bool:
-    from trilith.job.recipe.shuffle import shuffle_rule  # lazy: in-memory data does not need it
-
-    return shuffle_rule(job, spec) is not None
 
 
 def open_for_training(
@@ -129,7 +124,6 @@ def open_for_training(
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged_source
-    from trilith.job.recipe.shuffle import shuffle_rule
 
     examples, train, shuffle = spec.examples, spec.train, shuffle_rule(job, spec)
     needed = source_columns(examples, train)

@@ -33,10 +33,11 @@ from trilith.job.recipe.recommender import (
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
 from trilith.job.recipe.retrieval_loss import with_item_sampling
 from trilith.job.recipe.shards import build_shard_specs
+from trilith.job.recipe.shuffle import IS_ORDERED
 from trilith.job.recipe.slate_roles import slate_item_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
 from trilith.job.recipe.training_mode import decide_training_mode
-from trilith.job.schema.compatibility import require_compatible, setting_warnings
+from trilith.job.schema.compatibility import has_traits, require_compatible, setting_warnings
 from trilith.job.tasks import task_of
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.features.spec import FeatureSpec, describe_features
@@ -166,6 +167,8 @@ class JobSpecBuilder:
             metrics = self.train.metrics
             if not task.plans_pushes:  # a feed's click model calibrates the logits of its scorer
                 metrics = with_objectives(metrics, model)
+        if recipe.has_grouped_ties or not has_traits(job.document, IS_ORDERED):
+            metrics = replace(metrics, unordered="ties" if recipe.has_grouped_ties else "all")
         weight, checks = job.settings.weight, column_checks(job)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]

@@ -40,6 +40,14 @@ class RunningRate:
     def mean_label(self) -> float:
         return float(self._state[21] / (self._state[20] or 1))
 
+    def final_shift(self, mean: float) -> float:
+        """Return how far the last 64 or 512 labels lie from `mean`, times the share of such offsets that persists."""
+        weights, totals, _, products, squares = self._state.reshape(5, 5)[2:4].T + 1e-300
+        offsets = np.abs(totals / weights - mean)
+        # Ignore up to three standard errors. The effective sample of a moving average is twice its horizon.
+        noise = 3 * np.sqrt(self._sums[7] / (self._sums[1] or 1) / np.array([128, 1_024]))
+        return float(np.max((products / squares).clip(0, 1) * offsets * (offsets > noise)))
+
     def losses(self) -> MeanLosses:
         n, weight, _, loss, own, squares = self._sums[:6].tolist()
         spread = math.sqrt(max(squares - (loss - own) ** 2 / (n + 1), 0.0))

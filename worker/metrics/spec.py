@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import Any, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
@@ -176,6 +176,8 @@ class MetricsSpec(MetricsSection):
     takes_initial_bias: bool = True
     # Whether to detect label leaks by predicting examples early (worker.lookahead), which works without event times.
     checks_frozen: bool = False
+    # The examples whose order is not that of time: none, those with equal times, or all.
+    unordered: Literal["ties", "all"] | None = None
 
     def __post_init__(self) -> None:
         MetricsSection.__post_init__(self)
@@ -191,7 +193,7 @@ class MetricsSpec(MetricsSection):
         found = asdict(self)
         # These settings do not change the saved sums, so leave them out. Code that needs them reads the job's own spec.
         del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
-        del found["checks_frozen"]
+        del found["checks_frozen"], found["unordered"]
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),

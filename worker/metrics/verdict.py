@@ -43,6 +43,10 @@ _NEIGHBORS = (
     "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
     "arrive (label.delay)."
 )
+_LAST_ROWS = (
+    "THE SAVED MODEL MAY FIT ONLY THE LAST ROWS, whose labels differ from the others. Shuffle the rows "
+    "(source.shuffle) or sort them by time (source.order_by). During training: "
+)
 _DRIFT = (
     "THIS GAIN MAY NOT HOLD ON LATER RECORDS: it was measured on shuffled rows, but the data changes "
     "from its first rows to its last (in {}). Unless the rows are merely sorted, test the model on later "
@@ -125,11 +129,23 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     if is_known and (gain if is_good else -gain) <= margin:
         return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
     if is_good:
-        return _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
+        verdict = _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
+        is_skewed = verdict.good and _loss_from_last_rows(metrics) > _FRESH_SHARE * gain
+        return Verdict(None, f"{_LAST_ROWS}{compared}.{notes}") if is_skewed else verdict
     rate = total.click_rate or 0.0
     guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
     text = f"WORSE THAN {baseline.upper()}, which always predicts {guess}: {compared}."
     return Verdict(False, text + notes)
+
+
+def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
+    """Estimate the loss that the final model adds by following its last labels, unless they are the newest."""
+    total, windows = metrics.totals(), metrics.windows()
+    if metrics.spec.loop or not (metrics.spec.unordered or 2 * metrics.late > total.examples):
+        return 0.0
+    peers = windows[-1].metrics if windows and metrics.spec.unordered == "ties" else total
+    shift, mean = metrics.running.final_shift(peers.click_rate or 0.0), total.click_rate or 0.0
+    return shift**2 / (1 if metrics.spec.of_numbers else 2 * mean * (1 - mean))
 
 
 def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:

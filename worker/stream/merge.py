@@ -66,7 +66,8 @@ def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> lis
 
     def delay(feed: MergeInput) -> MergeInput:
         start = starts[feed.partition]
-        if FilePart.from_name(strip_pass_suffix(feed.partition)).order is None:
+        order = FilePart.from_name(strip_pass_suffix(feed.partition)).order
+        if order is None or order.time:
             return feed
         return replace(
             feed,

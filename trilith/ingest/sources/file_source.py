@@ -133,11 +133,11 @@ class FileSource(Source):
     def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
         """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
-            if (plain := in_file_order(partition)) == partition:
+            if in_file_order(partition) == partition:
                 yield from self._read_in_order(partition, begin, skim)
             else:
                 yield from self._shuffler.read(
-                    partition, begin, partial(self._read_unsorted, plain)
+                    partition, begin, partial(self._read_unshuffled, partition)
                 )
         except CutShortError as error:
             if partition not in self._truncated:
@@ -151,11 +151,12 @@ class FileSource(Source):
             partition, begin, lambda file: self.reader.read(replace(file, skim=skim), begin)
         )
 
-    def _read_unsorted(self, partition: str) -> Iterator[EventChunk]:
-        if self._sorting_reader is not None:
+    def _read_unshuffled(self, partition: str) -> Iterator[EventChunk]:
+        order = FilePart.from_name(partition).order
+        if self._sorting_reader is not None and order and not order.time:
             problem = "an earlier run began to shuffle this file; finish it without source.order_by"
             raise SourceError(partition, 0, problem)
-        return self._read_in_order(partition, 0)
+        return self._read_in_order(in_file_order(partition), 0)
 
     def _read_across_renames(
         self, partition: str, begin: int, read: Callable[[DataFile], Iterator[EventChunk]]

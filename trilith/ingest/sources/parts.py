@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
 
 _NAME = re.compile(
-    r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*))?"
-    r"~(?P<first>[0-9]+)-(?P<end>[0-9]*)",
+    r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*)"
+    r"(-(?P<time>([0-9a-f]{2})+))?)?~(?P<first>[0-9]+)-(?P<end>[0-9]*)",
     re.DOTALL,
 )
 
@@ -36,6 +36,7 @@ class RecordOrder:
 
     run: The number of consecutive records that the shuffle keeps together.
     slate: The name of a column. The shuffle keeps records with equal values in it together.
+    time: The name of a column. The shuffle moves records only within a run of equal values in it.
     mixes_files: Whether to interleave the source's files, because a column's values differ greatly between them.
     """
 
@@ -43,10 +44,12 @@ class RecordOrder:
     run: int = 1
     mixes_files: bool = False
     slate: str | None = None
+    time: str | None = None
 
     def __str__(self) -> str:
         slate = (self.slate or "").encode().hex()
-        return f"~shuffled-{self.seed}-{self.run}-{self.mixes_files:d}-{slate}"
+        time = f"-{self.time.encode().hex()}" if self.time else ""
+        return f"~shuffled-{self.seed}-{self.run}-{self.mixes_files:d}-{slate}{time}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +71,10 @@ class FilePart:
             return cls(partition)
         end, order = int(found["end"]) if found["end"] else None, None
         if found["seed"]:
-            slate = bytes.fromhex(found["slate"]).decode(errors="replace") or None
-            order = RecordOrder(int(found["seed"]), int(found["run"]), found["mixes"] == "1", slate)
+            names = (bytes.fromhex(found[key] or "") for key in ("slate", "time"))
+            slate, time = (name.decode(errors="replace") or None for name in names)
+            seed, run, mixes = map(int, found.group("seed", "run", "mixes"))
+            order = RecordOrder(seed, run, bool(mixes), slate, time)
         return cls(found["file"], int(found["first"]), end, order)
 
     @property

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I64, U64
     from trilith.ingest.sources.order_check import OrderFindings, Read
     from trilith.ingest.stream.events import RejectedRecord
 
@@ -53,6 +53,7 @@ class ShuffleRule:
     slate: str | None = None
     may_have_counts: bool = False
     is_forced: bool = False
+    time: str | None = None  # see RecordOrder
 
 
 class _Piece(NamedTuple):
@@ -94,6 +95,8 @@ class Shuffler:
         rule = self.rule
         if rule is None:
             return None
+        if rule.time is not None:
+            return RecordOrder(rule.seed, slate=rule.slate, time=rule.time)
         is_ordered, files_differ, _ = self._check_order(rule, files, read)
         if is_ordered or rule.is_forced or any(FilePart.from_name(name).order for name in known):
             return RecordOrder(rule.seed, 1, files_differ, rule.slate)
@@ -101,9 +104,8 @@ class Shuffler:
 
     def drifting_columns(self, partitions: Iterable[str], read: Read) -> Sequence[str]:
         """Return the columns whose change from the first records to the last is hidden by the shuffle."""
-        files = dict.fromkeys(
-            part.file for part in map(FilePart.from_name, partitions) if part.order
-        )
+        parts = map(FilePart.from_name, partitions)
+        files = dict.fromkeys(part.file for part in parts if part.order and not part.order.time)
         return () if self.rule is None else self._check_order(self.rule, [*files], read).drifting
 
     def _check_order(self, rule: ShuffleRule, files: Sequence[str], read: Read) -> OrderFindings:
@@ -130,9 +132,7 @@ class Shuffler:
         try:
             with self._partition_locks.setdefault(partition, threading.Lock()):
                 if partition not in self._buckets:
-                    self._buckets[partition] = self._write_buckets(
-                        part, size, begin, in_file_order()
-                    )
+                    self._buckets[partition] = self._write_buckets(part, size, begin, in_file_order)
             for bucket in self._buckets[partition]:
                 first, at = at, at + sum(piece.records for piece in bucket)
                 if at > max(begin, first):
@@ -147,13 +147,14 @@ class Shuffler:
             ) from error
 
     def _write_buckets(
-        self, part: FilePart, size: int, begin: int, chunks: Iterator[EventChunk]
+        self, part: FilePart, size: int, begin: int, read: Callable[[], Iterator[EventChunk]]
     ) -> list[list[_Bucket]]:
         count = min(-(-size // DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
         buckets: list[list[_Bucket]] = [[] for _ in range(count)]
         held, held_bytes, end = list[_Piece](), 0, 0
-        for chunk in chunks:
-            held.append(_with_keys(chunk, part))
+        ties = _tie_bounds(read(), part, size) if part.order and part.order.time else None
+        for chunk in read():
+            held.append(_with_keys(chunk, part, ties))
             held_bytes += held[-1].rows.nbytes + 2 * held[-1].keys.nbytes
             end = chunk.span.end
             if held_bytes >= _HELD_BYTES or end == size:
@@ -178,7 +179,24 @@ class Shuffler:
         return piece
 
 
-def _with_keys(chunk: EventChunk, part: FilePart) -> _Piece:
+def _column_keys(rows: pa.RecordBatch, name: str | None, part: FilePart) -> U64:
+    if rows.num_rows and name not in rows.schema.names:
+        problem = f"its shuffle keeps each {name} together; restore that column until the file is finished"
+        raise SourceError(part.name, 0, problem)
+    return slate_keys(rows, [name or ""], USUAL_MISSING)
+
+
+def _tie_bounds(chunks: Iterator[EventChunk], part: FilePart, size: int) -> I64:
+    """Return the offsets between the runs of equal times, from 0 to `size`. A missing time ends no run."""
+    bounds, last = [np.array([0, size])], np.zeros(1, np.uint64)
+    for chunk in chunks:
+        times = _column_keys(chunk.columns, part.order.time if part.order else None, part)
+        last = np.append(last[-1:], times[is_in_slate(times)])
+        bounds.append(chunk.offsets[is_in_slate(times)][np.diff(last) != 0])
+    return np.unique(np.concatenate(bounds))
+
+
+def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
     """Give each record a random key, which is the same for all records of a slate, in any file."""
     order, rows = part.order, decode_columns(chunk.columns)
     assert order is not None  # noqa: S101  # only shuffled parts get here
@@ -189,14 +207,15 @@ def _with_keys(chunk: EventChunk, part: FilePart) -> _Piece:
         np.full(1, xxh3_64_intdigest(content.encode()), np.uint64),
         (numbers // order.run).view(np.uint64),
     )
-    if order.slate is not None and rows.num_rows:
-        if order.slate not in rows.schema.names:
-            problem = f"its shuffle keeps each {order.slate} together; restore that slate column until the file is finished"
-            raise SourceError(part.name, 0, problem)
-        slates = slate_keys(rows, [order.slate], USUAL_MISSING)
+    if order.slate is not None:
+        slates = _column_keys(rows, order.slate, part)
         has_slate = is_in_slate(slates)
         keys[chunk.offsets[has_slate] - chunk.span.begin] = slates[has_slate]
     keys = salted_hash(keys, order.seed) >> np.uint64(64 - KEY_BITS)
+    if ties is not None:  # scale the keys of each tie into its share of their range
+        tie = ties.searchsorted(numbers - part.first, "right") - 1
+        first, end = (ties[tie + side] * ((1 << KEY_BITS) // ties[-1]) for side in (0, 1))
+        keys = (first + (keys / (1 << KEY_BITS) * (end - first)).astype(np.int64)).view(np.uint64)
     rows = rows.append_column(FILE_RECORD, arrow_array(chunk.offsets + part.first))
     rejected = [replace(bad, in_file=bad.offset + part.first) for bad in chunk.rejected]
     return _Piece(numbers, keys.view(np.int64), rows, rejected)

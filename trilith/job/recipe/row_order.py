@@ -1,4 +1,4 @@
-"""Infer what the order of a job's records means: slates without an ID, or sorted items (docs/design/sources.md#slates)."""
+"""Infer what the order of a job's records means: slates without an ID, grouped ties or sorted items (docs/design/sources.md#slates)."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from trilith.job.schema.event_source import FilesSource
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.numbers import parse_numbers
+from trilith.model.features import Categorical
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import SLATE_REACH, InferredSlates, slate_keys
 
@@ -51,7 +52,9 @@ _MOST_CLICKS = 4
 _SORTED_SHARE = 0.9
 
 
-def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[InferredSlates | None]:
+def infer_slates(
+    given: RecipeInputs, features: FeatureSpec, *, has_ties: bool
+) -> Decision[InferredSlates | None]:
     """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
     job, label = given.job, task_of(given.job).target()
     if job.settings.slates == "off" or task_of(job).presets.slates or resolve_delay(job):
@@ -69,6 +72,8 @@ def infer_slates(given: RecipeInputs, features: FeatureSpec) -> Decision[Inferre
     records = _first_records(given, features, [*features.columns, *label.label_columns[:1], *clock])
     if records is None:
         return Decision(None)
+    if has_ties:
+        clock = []  # such times do not show which records belong together
     records = records.slice(0, SLATE_REACH)
     places = np.arange(len(records))
     rows = InputRows(records, places, features.missing)
@@ -142,6 +147,44 @@ def _typical_size(groups: I64) -> float:
     return float(np.median(np.bincount(groups)[groups]))
 
 
+def has_grouped_ties(given: RecipeInputs, features: FeatureSpec) -> bool:
+    """Return whether long runs of records have equal times, and are grouped by an ID or by their label."""
+    if given.stored and not given.is_new:
+        return given.stored.has_grouped_ties
+    task, time = task_of(given.job), resolve_timestamps(given.job)
+    slate = [*filter(None, [given.job.settings.slate_column])]
+    clock, label = [time.column] if time else [], task.target().label_columns[:1]
+    names = [own.columns[0] for own in features.features if type(own) is Categorical] + [*label]
+    names = [task.events.user, task.events.column] if task.events else names
+    names = [name for name in names if name not in (given.job.settings.computed or ())]
+    # Sorting reads a whole file, so first check on unsorted records that times recur at all.
+    head = _first_records(given, features, clock, is_unsorted=True) if time else None
+    may_tie = 2 * len(head[clock[0]].unique()) < len(head) if head else task.events and not time
+    if not (may_tie and (records := _first_records(given, features, [*names, *slate, *clock]))):
+        return False
+    zeros = np.zeros(len(records), np.int64)
+    times_us = time.extract(InputRows(records, zeros, features.missing)) if time else zeros
+    ties = np.cumsum(np.diff(times_us, prepend=times_us[0]) != 0)
+    # A busy log has large ties that are seconds apart. Times before 1973 may be the numbers of days.
+    is_busy = times_us[0] > 1e14 and np.ptp(times_us) < ties[-1] * _LONGEST_GAP_US
+    if is_busy or _typical_size(ties) <= _LARGEST_SLATE:
+        return False
+    if not (ties.any() or task.events):
+        return True  # the sample may lie within one group
+    rows = np.sort(np.unique(slate_keys(records, slate, features.missing), return_index=True)[1])
+    ids = {name: slate_keys(records, [name], features.missing)[rows] for name in names}
+    # A log in time order is grouped by numbers and by IDs with few values, such as the hour.
+    names = [name for name in ids if name in label or len(np.unique(ids[name])) >= _FEWEST_VALUES]
+    return any(_is_grouped(ids[name], ties[rows]) for name in names)
+
+
+def _is_grouped(ids: U64, ties: I64) -> bool:
+    """Return whether values recur within a tie, but hardly ever after another value."""
+    orders = np.array([ids, ids[np.lexsort((ids, ties))]])
+    in_file, if_sorted = np.count_nonzero(np.diff(orders)[:, np.diff(ties) == 0], axis=1)
+    return bool(in_file < min(1.1 * if_sorted, 0.75 * np.sum(np.diff(ties) == 0)))
+
+
 def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision[bool]:
     """Return whether a recommender shuffles its records, because they have no times and their items are sorted."""
     events, source = task_of(given.job).events, given.job.settings.source
@@ -190,7 +233,7 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
 
 
 def _first_records(
-    given: RecipeInputs, features: FeatureSpec, columns: Sequence[str]
+    given: RecipeInputs, features: FeatureSpec, columns: Sequence[str], *, is_unsorted: bool = False
 ) -> pa.RecordBatch | None:
     """Return enough first records of a job's files, or None. Reading a remote stream would delay every start.
 
@@ -202,7 +245,7 @@ def _first_records(
     unique = resolve_deduplication(given.job)
     names = [*dict.fromkeys([*columns, unique.column] if unique else columns)]
     try:
-        records = given.sample.first_records(names, is_unsorted=not source.order_by)
+        records = given.sample.first_records(names, is_unsorted=is_unsorted or not source.order_by)
     except JobFileError:
         return None  # a run reports this when it opens the source, after the job's other errors
     if records is not None and unique:

@@ -12,11 +12,13 @@ if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
 
-# With any of these, the order of the records has a meaning. Criteo's logs are in time order.
+# With any of these, the order of the records is that of time. Criteo's logs are in time order.
+IS_ORDERED = "event time, source.order_by, source.follow, source.format: criteo|kafka|log, join"
 _NEEDS_ORDER = (
-    "event time, source.order_by, source.follow, source.format: criteo, recommender, history feature, "
-    "stored attribute, features.*.ttl, guard alarms, join"
+    f"{IS_ORDERED}, recommender, history feature, stored attribute, features.*.ttl, guard alarms"
 )
+# With any of these, a record may depend on an earlier one of the same time, or the files have no end.
+_KEEPS_TIES = "history feature, label delay, feed, bandit, source.follow, join"
 
 
 def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
@@ -24,17 +26,23 @@ def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
     source, examples, slate = job.settings.source, spec.examples, job.settings.slate_column
     if not isinstance(source, FilesSource) or source.shuffle is False:
         return None
+    time, inferred = job.settings.event_time, spec.recipe.inferred_slates.value
+    group, events = inferred.column if inferred else slate, spec.task.events
     is_forced = source.shuffle or spec.recipe.ignores_order.value
+    has_ties = time and spec.recipe.has_grouped_ties and source.order_by in (None, time.column)
+    if has_ties and not is_forced and not has_traits(job.document, _KEEPS_TIES):
+        is_forced = bool(events) or not has_traits(job.document, "stored attribute")
+        group = events.user if events else group
     if not is_forced and (not spec.recipe.shuffles or has_traits(job.document, _NEEDS_ORDER)):
         return None
     from trilith.ingest.sources.shuffled import ShuffleRule
 
     ids = examples.id_columns
-    inferred = spec.recipe.inferred_slates.value
     return ShuffleRule(
         spec.train.seed,
         {name: name in ids for name in examples.columns if name != slate},
-        inferred.column if inferred else slate,
+        group,
         may_have_counts=examples.weight is not None and examples.weight.counts is not False,
         is_forced=is_forced,
+        time=time.column if time else None,
     )

@@ -320,8 +320,9 @@ REJECTED = {
     "event_time.records_per_s and no recommender": {
         "source.shuffle": "the order of the records is their time",
     },
-    "event_time.column, source.format: avazu, source.order_by, source.follow": {
-        "source.shuffle": "only a finite source without event times or order_by can be shuffled",
+    "source.follow": {"source.shuffle": "only a finite source can be shuffled"},
+    "source.format: avazu, source.order_by and no event_time.column": {
+        "source.shuffle": "an ordered source is shuffled only among equal values of event_time.column",
     },
     "Delta or Iceberg table": {
         "source.follow": "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "

@@ -79,8 +79,8 @@ class FilesSource(EventSource):
     path: str = path_field()
     order_by: str | None = order_by_field()
     shuffle: bool | None = key(
-        "Whether to train on records without event times in a random order. null: if they are sorted or "
-        "grouped (docs/reference/input-data.md#shuffling).",
+        "Whether to train on records with equal event times, or none, in a random order. null: if they "
+        "are sorted or grouped (docs/reference/input-data.md#shuffling).",
         False,
         default=None,
     )

@@ -143,10 +143,11 @@ class ProgressivePredictions:
         numbering, width = self._get_numbering(partition), len(self._prediction_columns)
         offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
+        in_file = np.concatenate([part.in_file for part in parts])
+        records = np.where(in_file < 0, records, in_file - numbering.first)
         if numbering.order is not None:
             records = numbering.order[records]
-        in_file = np.concatenate([part.in_file for part in parts])
-        records = np.where(in_file < 0, records + numbering.first, in_file)
+        records += numbering.first
         items = np.concatenate([part.items for part in parts])
         values = np.full((len(offsets), width), np.nan, np.float32)
         reasons = np.full(len(offsets), None, object)
