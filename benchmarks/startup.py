@@ -1,4 +1,4 @@
-"""Measure how long commands take to start, relative to `python -c "import numba, pyarrow"`.
+"""Measure how long commands and Model.fit take to start, relative to `python -c "import numba, pyarrow"`.
 
     python -m benchmarks.startup           warm starts, and one first run with an empty kernel cache
     python -m benchmarks.startup --quick   fewer warm starts, and no first run
@@ -22,10 +22,12 @@ from benchmarks.harness import finish, medians, notify, parse_options
 
 _ROOT = Path(__file__).resolve().parents[1]
 _JOB = str(_ROOT / "examples" / "custom-csv.yaml")
+_DATA = str(_ROOT / "examples" / "data" / "recipes.csv")
 _BASELINE = ("-c", "import numba, pyarrow")
 _COMMANDS = {
     "train": ("-m", "trilith", "train", _JOB),
     "validate": ("-m", "trilith", "job", "validate", _JOB),
+    "fit": ("-c", f"import trilith; trilith.Model(label='cooked').fit({_DATA!r})"),
     "help": ("-m", "trilith", "--help"),
     "admin_help": ("-c", "from trilith.cli.admin import main; main()", "--help"),
 }

@@ -65,7 +65,7 @@ class EventChunk:
     Every record in the offset range `span` became a row, was rejected or was skipped.
 
     offsets: Each row's offset, int64[n], ascending. rejected: The unusable records, in offset order.
-    skipped: The number of records that were dropped on purpose (worker.stream.skip_ranges).
+    skipped: The number of records that were dropped on purpose (worker.stream.transformations).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
     order: For a sorted partition, order[offset] is the position that the record had before sorting.
