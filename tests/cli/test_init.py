@@ -181,7 +181,7 @@ def test_closed_loop_logs_impressions_corrects_position_bias_and_explores():
     found = job("--places=3")
     assert found["bandit"] == {
         "item": "recipe",
-        "attributes": ["diets", "minutes", "minutes_number"],
+        "attributes": ["diets", "minutes"],
     }
     assert found["serve"]["impressions"] == {"item": "recipe", "top": 3}
     assert found["features"][-1] == {"name": "position", "kind": "categorical", "in_requests": 0}

@@ -147,3 +147,11 @@ def test_bursts_that_are_sorted_by_label_cannot_be_predicted():
     items = np.random.default_rng(1).integers(100, size=len(rows))
     log = {"user": rows // 5, "item": items, "click": 1 * (rows >= 1_500)}
     assert trilith.Model(label="click").fit(log).metrics["auc"] < 0.6
+
+
+def test_slates_are_found_within_the_larger_groups_of_a_table(tmp_path):
+    rows = np.arange(2_400)
+    clicks = rows % 4 == np.random.default_rng(1).integers(4, size=600)[rows // 4]
+    keys = job_keys(tmp_path, {"user": rows // 48, "page": rows // 4, "click": clicks})
+    keys["features"][1]["name"] = "page"
+    assert resolve_plan(parse_job(job_text(**keys))).recipe.inferred_slates.value.column == "page"

@@ -433,3 +433,25 @@ def test_advice_quotes_a_name_with_spaces(tmp_path):
 def test_unsorted_account_numbers_are_not_times(name, first, is_time):
     numbers = pa.array(first + random(5).integers(10**8, size=N))
     assert (parse_times(ColumnProfile(name, numbers)) is not None) == is_time
+
+
+def test_a_column_with_one_positive_for_each_value_is_the_slate(tmp_path):
+    rows = np.arange(N)
+    columns = {"chid": rows // 4, "panel": rows // 40, "lead": 90_000 - 7 * rows}
+    columns["clicked"] = rows % 4 == random(0).integers(4, size=N)[rows // 4]
+    draft, _ = draft_from_columns(tmp_path, columns)
+    assert draft.sections["train"]["metrics"]["impression"] == "chid"
+    assert {entry.column for entry in draft.left_out} == {"chid", "lead"}
+
+
+def test_a_history_is_not_the_item_of_a_recommender(tmp_path):
+    items = random(0).integers(300, size=(N, 3))
+    columns = {"clicked": None, "item_id": items[:, 0] % 50, "prev_item_id": items[:, 1]}
+    columns["cart_item_id"] = [*map(str, items.tolist())]
+    assert draft_from_columns(tmp_path, columns)[0].item == "item_id"
+
+
+def test_a_label_that_is_guessed_by_its_position_comes_with_the_alternative(tmp_path):
+    rows = np.column_stack([random(0).integers(300, size=(N, 2)), random(1).integers(1, 6, N)])
+    np.savetxt(tmp_path / "visits.txt", rows, "%d", "\t")
+    assert "--model recommender" in draft_job(str(tmp_path / "visits.txt"), Options()).notes[-1]

@@ -21,15 +21,15 @@ pytestmark = pytest.mark.system
 BOTH, IDS, LIST = ["categorical", "numeric"], ["categorical"], ["multi_valued"]
 # How a cell is written from a few random integers, and the kinds that its column must get.
 CELLS = {
-    "codes": (lambda v: v[0], IDS),
+    "codes": (lambda v: 100 + v[0], IDS),
     "power_number": (lambda v: -1_000.0 * v[0], IDS),
     "digests": (lambda v: 2**62 + v[0], IDS),
     "levels": (lambda v: v[0] % 5 if v[0] else "5+", IDS),
-    "gaps": (lambda v: v[0] or "?", IDS),
+    "gaps": (lambda v: -v[0] or "?", IDS),
     "power": (lambda v: f"{v[0]} kW", BOTH),
     "driven": (lambda v: f"{v[0] * 500:,} km", BOTH),
     "fee": (lambda v: f"Rs. {v[0] / 4}", ["numeric"]),
-    "rent": (lambda v: f"${v[0] * 500:,}", BOTH),
+    "rent": (lambda v: f"${v[0] * 500:,}", IDS),
     "part": (lambda v: f"{v[0]}%", ["numeric"]),
     "mass": (lambda v: f"{v[0]} {'kg' if v[0] % 2 else 'g'}", IDS),
     "python": (lambda v: str(v[1:]), LIST),

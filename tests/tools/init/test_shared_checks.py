@@ -128,4 +128,4 @@ def test_a_closed_loop_gets_the_warnings_about_its_log(tmp_path):
     assert warning.startswith("paid may leak")
     command = ["init", str(tmp_path / "log.csv"), "-o", str(tmp_path / "loop.yaml"), "--json"]
     result = CliRunner().invoke(app, [*command, "--online", "--keep", "paid"])
-    assert warning in json.loads(result.stdout)["notes"]
+    assert f"{warning} with --drop paid" in json.loads(result.stdout)["notes"]

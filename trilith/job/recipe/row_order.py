@@ -92,12 +92,12 @@ def infer_slates(
             share -= np.mean(rule.starts(ids[name][permutation], places, times_us) != places)
             # Batches end between slates, so slates that overlap enlarge them. Only a leak is worth that.
             do_overlap = clock and (np.diff(starts) < 0).any()
-            if share > best_share and (not do_overlap or abs(_label_agreement(starts, labels)) > 3):
+            if share <= best_share or (do_overlap and abs(_label_agreement(starts, labels)) <= 3):
+                continue
+            if clock or _are_labels_linked(rule, ids[name], labels):
                 best, best_share = rule, share + 0.01  # a shorter reach must fit clearly better
     if clock:
         best = best or _slates_by_time(clock[0], times_us, labels)
-    elif best and not _are_labels_linked(best, ids[best.column], labels):
-        best = None
     reason = "they seem to be shown together, and do not see each other's labels"
     return Decision(best, reason if best else "", "slates.column")
 

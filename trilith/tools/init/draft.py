@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -19,10 +18,8 @@ from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
     Feature,
-    holds_weights,
     infer_feature,
     infer_features,
-    infer_sequence,
     list_item_feature,
     time_of_week_features,
     uselessness_reason,
@@ -34,7 +31,8 @@ from trilith.tools.init.label import (
     has_outcome_name,
     infer_label,
 )
-from trilith.tools.init.leaks import detect_leak
+from trilith.tools.init.leaks import detect_leak, has_one_choice_per_value
+from trilith.tools.init.lists import LISTS, attach_weights, infer_sequences
 from trilith.tools.init.log_and_catalog import draft_with_catalog, find_tables
 from trilith.tools.init.pairs import select_feature_crosses
 from trilith.tools.init.recommender import ROLES, RecommenderDrafter, best_column_by_name
@@ -42,14 +40,13 @@ from trilith.tools.init.sample import sample_data
 from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
 _SLATES = word_set("impression request query search srch slate pageview display")
-_LISTS = ("multi_valued", "sequence", "vector")
 _NO_OWNER = "its length varies; it may be the `weights` of a list"
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
@@ -134,8 +131,9 @@ def draft_job(path: str, options: Options) -> Draft:
         )
         draft = replace(draft, notes=[note, *draft.notes])
     is_guessed = may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
+    is_guessed |= not (are_named or options.wants_label) and len(columns) <= 4
     if (item is not None or is_guessed) and not label.explode:
-        note = "if the file lists items or events without a label, give --model recommender"
+        note = "if the file lists items, or events such as purchases or visits, give --model recommender"
         return replace(draft, notes=[*draft.notes, note])
     return draft
 
@@ -291,7 +289,12 @@ class _LabelDrafter(Drafter):
                 )
                 if features[-1].entry["kind"] == "numeric":
                     blanks.update(column.missing_markers)
-        features = self._attach_weights(self._infer_sequences(features, kinds), kinds)
+        features = [*infer_sequences(features, self._columns, kinds, label)]
+        attach_weights(features, self._columns, kinds)
+        for feature in [own for own in features if own.entry["kind"] in LISTS]:
+            if feature.column not in kept and self._columns[feature.column].has_ragged_floats:
+                features.remove(feature)
+                self._excluded.append(ExcludedColumn(feature.column, _NO_OWNER))
         if not features:
             excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
@@ -301,47 +304,6 @@ class _LabelDrafter(Drafter):
         features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
         if intercept := intercept_feature([feature.entry for feature in features]):
             features.append(Feature(intercept, "a constant ID, which per-example training needs"))
-        return features
-
-    def _infer_sequences(self, features: list[Feature], kinds: Mapping[str, str]) -> list[Feature]:
-        explode, ids = self._label.explode, {}
-        for feature in features:
-            column = self._columns[explode.get("columns", {}).get(feature.column, feature.column)]
-            values = [*chain(*column.lists)] if column.is_list and explode else column.values
-            if column is self._label.column:  # each item ends with its label, as in N17-1
-                values = [value[:-2] for value in values]
-            if feature.entry["kind"] == "categorical" and not column.has_name_in(USER_WORDS):
-                ids[feature.entry["name"]] = {*values}
-        return [
-            infer_sequence(feature, self._columns[feature.column], ids)
-            if feature.entry["kind"] == "sequence"
-            or (
-                feature.entry["kind"] == "multi_valued"
-                and feature.column not in kinds
-                and self._columns[feature.column].is_list
-            )
-            else feature
-            for feature in features
-        ]
-
-    def _attach_weights(self, features: list[Feature], kinds: Mapping[str, str]) -> list[Feature]:
-        """Make each list of weights a setting of the nearest parallel list of IDs, instead of a feature."""
-        lists = [(f, self._columns[f.column]) for f in features if f.entry["kind"] in _LISTS]
-        for at, (feature, column) in reversed([*enumerate(lists)]):
-            is_given = kinds.get(column.name) == "weights"
-            is_taken = column.name in kinds or feature.entry.keys() & {"of", "weights"}
-            if is_taken and not is_given:
-                continue
-            for owner, ids in lists[:at][::-1] + lists[at + 1 :]:
-                is_free = "weights" not in owner.entry and owner.entry["kind"] != "vector"
-                if is_free and holds_weights(column, ids, is_given=is_given) and owner in features:
-                    owner.entry["weights"] = column.name
-                    features.remove(feature)
-                    break
-            else:
-                if column.has_ragged_floats and column.name not in self._kept:
-                    features.remove(feature)
-                    self._excluded.append(ExcludedColumn(column.name, _NO_OWNER))
         return features
 
     def _exclusion_reason(
@@ -363,7 +325,10 @@ class _LabelDrafter(Drafter):
             return ExcludedColumn(name, "it is a time, but not the event time")
         if useless is not None:
             return ExcludedColumn(name, useless)
-        if name == "qid" or (column.has_name_in(_SLATES) and column.words[-1] == "id"):
+        is_named = name == "qid" or (column.has_name_in(_SLATES) and column.words[-1] == "id")
+        # An aggregated log also has one positive row for each value.
+        is_open = not ("weight" in self._sections or "impression" in self._train.get("metrics", ()))
+        if is_named or (is_open and has_one_choice_per_value(column, self._label)):
             if not self._label.explode and (self._label.is_binary or name == "qid"):
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
             return ExcludedColumn(name, "it identifies a slate")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from itertools import chain
-from operator import ne
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,25 +14,20 @@ from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import (
     ITEM_WORDS,
     USER_WORDS,
-    are_weights,
     effect_size,
-    name_words,
     word_set,
 )
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 from trilith.tools.init.integers import EXACT, supported_kinds
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Container
 
     from trilith.base.arrays import F64
     from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.event_time import TimeColumn
 
 KINDS = ("categorical", "numeric", "multi_valued", "sequence", "weights", "text")
-_HISTORIES = word_set("hist history seq sequence recent past last prev seen viewed watched clicked")
-_WEIGHTS = word_set("weight weights wt wts count counts cnt cnts score scores seconds")
-_CODES = word_set("id ids type types action actions event events time times ts days hours pos")
 _POSITIONS = word_set("position pos slot")
 # Filters need an item's attribute to have one kind. Its integers are numbers if it has such a name or many values.
 MEASURES = word_set(
@@ -110,7 +103,7 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
     if numbers is None:
         return None if column.is_list or _is_prose(column) else "it is a row ID"
     numbers = numbers[~np.isnan(numbers)]
-    is_counter = (np.diff(numbers) > 0).mean() > 0.95 or np.ptp(numbers) < 1.01 * count
+    is_counter = abs(np.sign(np.diff(numbers)).mean()) > 0.9 or np.ptp(numbers) < 1.01 * count
     if column.is_id or ((numbers % 1 == 0).all() and (is_counter or np.median(numbers) > 1e12)):
         return "it is a row ID"
     return None
@@ -169,54 +162,10 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     return Feature(entry, reason)
 
 
-def infer_sequence(feature: Feature, column: ColumnProfile, ids: Mapping[str, set[str]]) -> Feature:
-    """Make a list a sequence if it is padded, or shares the IDs of one of the features in `ids`."""
-    weight = re.compile(r"[:=][^:=]*$" if feature.entry.get("weights") == column.name else "$")
-    own = {weight.sub("", entry) for entry in {*column.entries}}
-    words = {word for word in column.words if word != "id" and not word.isdecimal()}
-    hints = words | ITEM_WORDS if words & _HISTORIES else words
-    # Small integers coincide by chance, so they also need a related name or the same range.
-    are_small = all(value.isdecimal() and len(value) < 7 for value in own)
-    matches = []
-    for name, values in ids.items():
-        shared = len(own & values)
-        overlap = shared / max(1, len(own), len(values))
-        is_related = not hints.isdisjoint(name_words(name)) or (shared > _FEW and overlap > 0.9)
-        if shared > max(2, 0.1 * len(own)) and (is_related or not are_small):
-            matches.append((len(words.intersection(name_words(name))), overlap, name))
-    keys: dict[str, Any] = {"of": max(matches)[2]} if matches else {}
-    keys |= {"padding": weight.sub("", column.padding)} if column.padding else {}
-    if not keys and feature.entry["kind"] != "sequence":
-        return feature
-    if any(row[0] == column.padding != row[-1] for row in column.lists if row):
-        keys["oldest_first"] = True
-    keys |= {"last": longest} if (longest := max(map(len, column.lists))) > 100 else {}
-    return Feature(feature.entry | {"kind": "sequence"} | keys, f"a history{UNSURE}")
-
-
-def holds_weights(column: ColumnProfile, ids: ColumnProfile, *, is_given: bool) -> bool:
-    """Return whether a column lists a weight for each entry of `ids`."""
-    if column.separator != ids.separator or any(
-        map(ne, map(len, column.lists), map(len, ids.lists))
-    ):
-        return False
-    if _has_fractions(ids) or ids.name_has_any_word(_WEIGHTS) or ":" in "".join(column.entries):
-        return False
-    pairs = [*zip(chain(*ids.lists[:500]), chain(*column.lists[:500]), strict=True)]
-    is_named = column.name_has_any_word(_WEIGHTS)
-    # Lists of one length line up by chance, unless their padding does too.
-    is_aligned = (
-        len({0, *map(len, ids.lists)}) > 2 or len({p for p in pairs if p[0] == ids.padding}) == 1
-    )
-    is_plausible = is_named or (is_aligned and not column.name_has_any_word(_CODES))
-    pairs = [pair for pair in pairs if pair[0] != ids.padding]
-    return is_given or (is_plausible and are_weights(pairs, ids, is_likely=is_named))
-
-
 def list_item_feature(name: str, column: ColumnProfile) -> Feature:
     """Return the feature for a list that `explode` splits into one value for each example."""
     is_measure = column.name_has_any_word(MEASURES) and all(map(str.isdecimal, column.entries))
-    is_number = is_measure or _has_fractions(column)
+    is_number = is_measure or has_fractions(column)
     entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
     return Feature(entry, "one value for each item")
 
@@ -242,7 +191,7 @@ def _evident_kind(column: ColumnProfile) -> tuple[str, str] | None:
         return "weights", "IDs with weights"
     if column.is_list:
         sizes = {len(row) for row in column.lists if row}
-        is_printed = len(sizes) == 1 and _has_fractions(column) and column.is_stringified_list
+        is_printed = len(sizes) == 1 and has_fractions(column) and column.is_stringified_list
         if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"
         return "multi_valued", "lists"
@@ -275,7 +224,7 @@ def _guess_integer_kind(column: ColumnProfile) -> tuple[str, str]:
     return "categorical", f"{len(column.values):,} values{doubt}"
 
 
-def _has_fractions(column: ColumnProfile) -> bool:
+def has_fractions(column: ColumnProfile) -> bool:
     is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in column.entries)
     return is_numeric and any("." in value for value in column.entries)
 

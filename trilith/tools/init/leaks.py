@@ -15,7 +15,7 @@ from trilith.job.data_notes.label_leakage import (
     sorted_codes,
 )
 from trilith.model.columns.arrow import as_lists
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, word_set
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name
 
 if TYPE_CHECKING:
@@ -62,6 +62,18 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     return leak or (
         Leak(f"it alone predicts the label very well ({auc:.2f})") if auc > 0.9 else None
     )
+
+
+def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
+    """Return whether a column's values have at most one positive, as slates do. A row then reveals the others."""
+    if label.target is None or not label.is_binary or column.has_name_in(USER_WORDS | ITEM_WORDS):
+        return False
+    known = column.present & ~np.isnan(label.target)
+    groups, labels = column.codes[known], label.target[known]
+    if not known.any() or (column.numbers is not None and (column.numbers % 1 > 0).any()):
+        return False
+    is_single = np.bincount(groups, labels) <= 1
+    return bool(is_single.mean() > 0.9 and effect_size(groups, labels)[1] < -6)
 
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:

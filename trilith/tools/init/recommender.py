@@ -26,6 +26,7 @@ from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.event_time import DAY_US, time_problem
 from trilith.tools.init.features import Feature, infer_feature, uselessness_reason
+from trilith.tools.init.lists import HISTORIES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -449,6 +450,7 @@ def best_column_by_name(
             return max(
                 found,
                 key=lambda column: (
+                    not (column.is_stringified_list or column.name_has_any_word(HISTORIES)),
                     column.english_words[-1] not in _NAME_ENDINGS,
                     len(column.values),
                 ),
