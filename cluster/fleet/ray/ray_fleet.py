@@ -280,8 +280,9 @@ class RayFleet:
         return {name: fault for name, fault in faults if fault is not None}
 
     def restart_failure(self) -> EventsDownError | ProcessStartError | None:
-        """Return an error if the events service stays down, or a process's replacements keep failing to start."""
-        if any(self._watch.downtime_s(member) >= _EVENTS_DOWN_S for member in self._events):
+        """Return an error if the events service's machine stays away, or a process's replacements keep failing to start."""
+        # A service that only crashes must not end the command, because Ray and the replicas may end with it.
+        if any(self._watch.unplaced_s(member) >= _EVENTS_DOWN_S for member in self._events):
             return EventsDownError(
                 "the events service has been down for an hour; mount the disk with events.path on a machine of "
                 "the cluster and repeat the command. If the disk is lost, run trilith stop first"

@@ -93,7 +93,7 @@ class WatchedActor:
     requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
     where: The machine and PID of its latest process. cause: Why its process has exited, if it is down.
     failed_restarts: How many of its replacements in a row have raised an error while starting.
-    responded_s: When it last responded.
+    placed_s: When Ray last had an actor for it, even one that fails to start.
     """
 
     name: str
@@ -113,7 +113,7 @@ class WatchedActor:
     hello_call: ObjectRef | None = field(default=None, repr=False)
     due_s: float = 0.0
     requested_s: float = 0.0
-    responded_s: float = 0.0
+    placed_s: float = 0.0
     begun_s: float | None = None
     timeout: HangTimeout = field(default_factory=HangTimeout, repr=False)
 
@@ -188,9 +188,9 @@ class ActorWatcher:
             return None
         return f"no response for {late_s:.0f} s"
 
-    def downtime_s(self, member: WatchedActor) -> float:
-        """Return how long an actor has been down, counted at most from the start of this watcher."""
-        return 0.0 if member.process else self._polled_s - member.responded_s
+    def unplaced_s(self, member: WatchedActor) -> float:
+        """Return how long an actor has had no machine, counted at most from the start of this watcher."""
+        return self._polled_s - member.placed_s
 
     def wait_for_change(self, timeout_s: float) -> bool:
         """Wait until a process has started or exited since the last call, or return False. For one thread only."""
@@ -256,6 +256,7 @@ class ActorWatcher:
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
+                    member.placed_s = polled_s
                     if ref is member.stay_call or member.process is None:
                         news.append(ref)
         if not news:
@@ -383,7 +384,6 @@ class ActorWatcher:
             self._kill_process(member)
             return
         member.hello_call = member.begun_s = None
-        member.responded_s = self._polled_s
         process: str = getattr(response, "identity", response).process
         with self._changed:
             is_new = member.process != process

@@ -12,21 +12,28 @@ import ray
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import EventsDownError
 from trilith.cluster.fleet.ray import cluster_run, ray_fleet, watch
-from trilith.cluster.fleet.ray.events_actor import EventsHello
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
 from trilith.cluster.fleet.ray.report import JobPoll
 from trilith.job.schema.operator_sections import ClusterSection
 
 
-def test_events_service_has_an_hour_to_return_after_each_outage(monkeypatch) -> None:
+def test_machine_of_the_events_service_has_an_hour_to_return_after_each_outage(monkeypatch) -> None:
     def make_events(_):
-        raise MachineGoneError("ml-1")
+        if not has_machine:
+            raise MachineGoneError("ml-1")
+        return actor
 
+    def crash(*_, **__):
+        raise ray.exceptions.RayActorError
+
+    call = SimpleNamespace(remote=object, options=lambda **_: call)
+    actor = SimpleNamespace(stay=call, hello=call)
     monkeypatch.setattr(ray_fleet, "load_process_counts", lambda: (0, 0))
     monkeypatch.setattr(ray_fleet.RayFleet, "_new_replicas", lambda *_: [])
     monkeypatch.setattr(watch, "actor_process", lambda _: None)
     monkeypatch.setattr(watch.ActorWatcher, "_wait_for_next_round", lambda _: None)
-    monkeypatch.setattr(ray, "get", lambda *_, **__: EventsHello("process", 7))
+    monkeypatch.setattr(ray, "get", crash)
+    monkeypatch.setattr(ray, "wait", lambda calls, **_: (calls, []))
     clock = ManualClock()
     factory = SimpleNamespace(events="ml-1", make_events=make_events, worker_spec=None)
     fleet = ray_fleet.RayFleet("job", ClusterSection(), factory, None, clock, print)
@@ -40,11 +47,12 @@ def test_events_service_has_an_hour_to_return_after_each_outage(monkeypatch) -> 
 
     # In the first outage, this coordinator has never seen the service.
     for _ in range(2):
-        assert failure_after(3599) is None
-        assert isinstance(failure_after(1), EventsDownError)
-        fleet._watch._handle_response(events, "hello")
-        assert fleet.restart_failure() is None
-        fleet._watch._handle_exit(events, None, 0.0)
+        has_machine = False
+        assert not isinstance(failure_after(3540), EventsDownError)
+        assert isinstance(failure_after(60), EventsDownError)
+        # On KubeRay, the service shares the head's container, which ends with the command.
+        has_machine = True
+        assert not isinstance(failure_after(3700), EventsDownError)
 
 
 @pytest.mark.parametrize("step", [None, "opening the source"])
