@@ -65,6 +65,7 @@ class ModelParts:
     make_steps: MakeSteps = supervised_steps
     plans_pushes: bool = False
     make_recommender: Callable[[], Recommends] | None = None
+    stride: int = 1
 
 
 class LearnerFactory:

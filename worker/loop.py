@@ -112,7 +112,7 @@ class WorkerLoop:
             from trilith.worker.guard.observer import StreamObserver
 
             columns = ObservedColumns.from_layout(layout, settings.metrics)
-            self._observer = StreamObserver(columns, guard, clock.monotonic_s)
+            self._observer = StreamObserver(columns, guard, clock.monotonic_s, parts.stride)
         self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
             identity,

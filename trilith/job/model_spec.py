@@ -142,6 +142,7 @@ class ModelSpec:
             task.batch_steps(features),
             task.plans_pushes,
             partial(self._make_recommender, recommend) if recommend else None,
+            features.stride or 1,
         )
 
     def _make_recommender(self, settings: RecommendSettings) -> TrainingRecommender:

@@ -67,9 +67,11 @@ class StreamObserver:
         columns: ObservedColumns,
         settings: GuardSection,
         now_s: Callable[[], float] = lambda: 0.0,
+        stride: int = 1,
     ) -> None:
         """Create the observer. `now_s` is a monotonic clock, which is used to limit the sampling cost."""
         self._columns = columns
+        self._stride = stride  # model.stride thins the examples, but not the rejected records
         self._window_us = round(settings.window_s * 1e6)
         # IDs can be classified as new only after they have been tracked for this long.
         self._memory_us = round(settings.warm_up_s * 1e6)
@@ -91,7 +93,7 @@ class StreamObserver:
     def record_rejected(self, records: int) -> None:
         number = self._clock_us // self._window_us
         if records and number in self._windows:
-            self._get_or_create_window(number).sums[1] += records
+            self._get_or_create_window(number).sums[1] += records / self._stride
 
     def record_hits(self, sample: RetrievalSample) -> None:
         if (number := self._clock_us // self._window_us) in self._windows:

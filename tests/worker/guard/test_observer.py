@@ -52,6 +52,13 @@ def observer() -> StreamObserver:
     return StreamObserver(COLUMNS, SETTINGS, lambda: float(next(times)))
 
 
+def test_stride_thins_rejected_records_like_examples() -> None:
+    strided = StreamObserver(COLUMNS, SETTINGS, stride=10)
+    strided.observe(batch(101.0, 30), np.full(30, 0.25, np.float32), None)
+    strided.record_rejected(15)
+    assert strided.snapshot().windows[10].sums[:2].tolist() == [30, 1.5]
+
+
 def test_every_example_is_counted_in_its_window() -> None:
     own = observer()
     own.observe(batch(101.0, 30), np.full(30, 0.25, np.float32), {"w": np.full(4, 0.5, np.float32)})
