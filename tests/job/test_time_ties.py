@@ -61,6 +61,62 @@ def test_distinct_ids_in_a_partly_tied_log_are_no_groups(tmp_path):
     assert not is_shuffled(plan_of(tmp_path, **TIMED))
 
 
+def test_hours_that_are_longer_than_a_chunk_keep_their_order(tmp_path):
+    hours = 1_700_000_000 + 3_600 * (np.arange(20_000) // 10_000)
+    write(tmp_path / "data" / "a.csv", table(20_000).append_column("day", [hours]))
+    plan = plan_of(tmp_path, **TIMED)
+    assert (is_shuffled(plan), plan.train.metrics.unordered) == (False, None)
+
+
+@pytest.mark.parametrize("size", [150, 1_500])
+def test_ties_of_several_files_are_mixed_and_resume(tmp_path, size):
+    rows = dated(3_000, 1, "x")
+    for first in range(0, 3_000, size):
+        write(path := tmp_path / "data" / f"{first}.csv", rows.slice(first, size))
+    path.write_text(path.read_text() + "0,c0,0,never\n")
+    whole, _ = read(plan_of(tmp_path, **TIMED))
+    assert sorted(whole) == list(range(3_000))
+    assert np.mean(whole[-500:]) == pytest.approx(1_500, abs=150)
+    first, at = read(plan_of(tmp_path, **TIMED), most=1_000)
+    assert first + read(plan_of(tmp_path, at=at, **TIMED), at)[0] == whole
+
+
+ROWS = np.arange(2_000)
+
+
+@pytest.mark.parametrize(
+    ("users", "seconds", "unordered"),
+    [
+        pytest.param(ROWS // 20, ROWS == 500, "ties", id="one odd time"),
+        pytest.param(ROWS // 20, ROWS % 50 == 1, "all", id="many odd times"),
+        pytest.param(ROWS // 20, ROWS // 20 * 600, "all", id="a time for each user"),
+        pytest.param(ROWS // 20, ROWS % 20, "all", id="times that restart for each user"),
+        pytest.param(ROWS // 20, ROWS // 500, "all", id="times of an export"),
+        pytest.param(ROWS // 20 % 50, ROWS // 20 * 600, None, id="users who return"),
+    ],
+)
+def test_verdict_does_not_trust_the_times_of_a_grouped_log(tmp_path, users, seconds, unordered):
+    rows = table(2_000).set_column(1, "city", [users])
+    write(tmp_path / "data" / "a.csv", rows.append_column("day", [1_700_000_000 + seconds]))
+    assert plan_of(tmp_path, **TIMED).train.metrics.unordered == unordered
+
+
+def test_sample_of_times_does_not_take_clicks_for_catalog_updates(tmp_path, caplog):
+    log = {"user": ROWS % 37, "item": ROWS % 50, "brand": ROWS % 5, "day": 1_700_000_000 + ROWS}
+    write(tmp_path / "data" / "a.csv", pa.table(log))
+    features = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
+    plan_of(
+        tmp_path,
+        label={"column": "label", "delay": "1h"},
+        features=[*features, {"name": "brand", "kind": "categorical", "attribute_of": "item"}],
+        negatives={"draw": {"columns": ["item", "brand"]}},
+        serve={"recommend": {"item": "item"}},
+        model={"kind": "fm"},
+        **TIMED,
+    )
+    assert "catalog" not in caplog.text
+
+
 def test_store_of_an_earlier_release_keeps_the_order_of_ties(tmp_path):
     write(tmp_path / "data" / "a.csv", dated(2_000, 2, "day", "y"))
     plan = plan_of(tmp_path, **TIMED)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.closing import close_stream
 
@@ -25,11 +26,12 @@ class DataSample:
     open_source: Callable[[Sequence[str], bool], Source]
 
     def first_records(
-        self, columns: Sequence[str], *, is_unsorted: bool = False
+        self, columns: Sequence[str], most: int = 1, *, is_unsorted: bool = False
     ) -> pa.RecordBatch | None:
-        """Return the stream's first records, or None if there are none or they lack a column."""
-        with closing(self.first_chunks(columns, 1, is_unsorted=is_unsorted)) as chunks:
-            return next(chunks, None)
+        """Return the stream's first `most` chunks as one, or None if there are none or they lack a column."""
+        with closing(self.first_chunks(columns, most, is_unsorted=is_unsorted)) as chunks:
+            batches = [*islice(chunks, most)]
+        return concat_batches(batches) if batches else None
 
     def first_chunks(
         self, columns: Sequence[str], most: int, *, is_unsorted: bool = False

@@ -90,6 +90,7 @@ class ModelRecipe(Struct, frozen=True):
     inferred_slates: The rule that groups neighboring records into slates, if the data has no slate ID.
     ignores_order: Whether a recommender shuffles its records, because they are sorted by item and have no times.
     has_grouped_ties: Whether many records share a time, or a recommender's have none, and are grouped by a column.
+    is_grouped: Whether times recur, and the whole log is grouped by a column, so that its last records may not be new.
     item: The feature that identifies a request's candidates. It is stored for loaded models, whose definition lacks
         serve.impressions.item.
 
@@ -117,6 +118,7 @@ class ModelRecipe(Struct, frozen=True):
     inferred_slates: Decision[InferredSlates | None] = Decision(None)
     ignores_order: Decision[bool] = Decision(False)
     has_grouped_ties: bool = False
+    is_grouped: bool = False
     shuffles: bool = False
     rates_vectors: bool = False
     fast_layers: bool = False

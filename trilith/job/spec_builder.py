@@ -167,8 +167,10 @@ class JobSpecBuilder:
             metrics = self.train.metrics
             if not task.plans_pushes:  # a feed's click model calibrates the logits of its scorer
                 metrics = with_objectives(metrics, model)
-        if recipe.has_grouped_ties or not has_traits(job.document, IS_ORDERED):
-            metrics = replace(metrics, unordered="ties" if recipe.has_grouped_ties else "all")
+        if recipe.is_grouped or not has_traits(job.document, IS_ORDERED):
+            metrics = replace(metrics, unordered="all")
+        elif recipe.has_grouped_ties:
+            metrics = replace(metrics, unordered="ties")
         weight, checks = job.settings.weight, column_checks(job)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]

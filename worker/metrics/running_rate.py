@@ -42,6 +42,7 @@ class RunningRate:
 
     def final_shift(self, mean: float) -> float:
         """Return how far the last 64 or 512 labels lie from `mean`, times the share of such offsets that persists."""
+        # The state has one row for each horizon. products / squares is the slope of the next label on the offset.
         weights, totals, _, products, squares = self._state.reshape(5, 5)[2:4].T + 1e-300
         offsets = np.abs(totals / weights - mean)
         # Ignore up to three standard errors. The effective sample of a moving average is twice its horizon.

@@ -44,8 +44,8 @@ _NEIGHBORS = (
     "arrive (label.delay)."
 )
 _LAST_ROWS = (
-    "THE SAVED MODEL MAY FIT ONLY THE LAST ROWS, whose labels differ from the others. Shuffle the rows "
-    "(source.shuffle) or sort them by time (source.order_by). During training: "
+    "THE SAVED MODEL MAY FIT ONLY THE LAST ROWS, whose labels differ from the others. Sort the rows by "
+    "time (source.order_by), or shuffle them (source.shuffle, without event_time). During training: "
 )
 _DRIFT = (
     "THIS GAIN MAY NOT HOLD ON LATER RECORDS: it was measured on shuffled rows, but the data changes "
@@ -139,7 +139,7 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
 
 
 def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
-    """Estimate the loss that the final model adds by following its last labels, unless they are the newest."""
+    """Estimate to second order the loss that a model adds by following its last labels, unless they are the newest."""
     total, windows = metrics.totals(), metrics.windows()
     if metrics.spec.loop or not (metrics.spec.unordered or 2 * metrics.late > total.examples):
         return 0.0

@@ -28,7 +28,7 @@ from trilith.ingest.stream.clock_errors import (
     corrected_times,
     has_time_jump,
 )
-from trilith.ingest.stream.events import NO_TIME, reject_rows
+from trilith.ingest.stream.events import KEY_BITS, NO_TIME, reject_rows
 from trilith.ingest.stream.joiner_marks import (
     FINAL_LABEL,
     final_label_mask,
@@ -187,6 +187,8 @@ def iter_timed_chunks(
         rows = slice(None) if len(keys) == marks.shape[1] else marks[0] - chunk.span.begin
         keys[rows] = judged
         keys[keys < 0] = BEFORE_ALL
+        if chunk.keys is not None:  # add up to 1 ms, so that the ties of shuffled files interleave
+            keys[keys >= 0] += (chunk.keys[keys >= 0] * 1_000) >> KEY_BITS
         # Records before `begin` must not affect the order of later ones.
         keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
         if keys[0] < largest or (keys[1:] < keys[:-1]).any():

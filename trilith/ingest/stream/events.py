@@ -178,6 +178,7 @@ def reject_rows(
         filter_rows(chunk.columns, good),
         sorted([*chunk.rejected, *rejected], key=lambda r: r.offset),
         chunk.skipped,
+        keys=chunk.keys,
     )
 
 

@@ -168,6 +168,8 @@ def _open_with_negatives(
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    marks = () if rule is None else (MARK, CLEARED)
-    source = open_source(job, list(wanted), also=marks, **options)
+    # A sample of a few columns needs the other features too, or each click would look like a catalog update.
+    others = {name for owner in rule.owners for name in owner.others} if rule else set()
+    also = (MARK, CLEARED, *sorted(others - {*wanted, LABEL})) if rule else ()
+    source = open_source(job, list(wanted), also=also, **options)
     return NegativeSampler(source, draw, rule)

@@ -15,7 +15,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.pairs import with_cross_counts
-from trilith.job.recipe.row_order import decide_ignores_order, has_grouped_ties, infer_slates
+from trilith.job.recipe.row_order import decide_ignores_order, find_grouping, infer_slates
 from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
@@ -43,7 +43,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or configured_slates(given.job).value
     inferred: Decision[InferredSlates | None]
-    has_ties = has_grouped_ties(given, features)
+    has_ties, is_grouped = find_grouping(given, features)
     inferred = Decision(None) if groups else infer_slates(given, features, has_ties=has_ties)
     keys = (inferred.value.column,) if inferred.value else ()
     item = _item_feature(given, features)
@@ -71,6 +71,7 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         inferred_slates=inferred,
         ignores_order=Decision(False) if groups else decide_ignores_order(given, features),
         has_grouped_ties=has_ties,
+        is_grouped=is_grouped,
         shuffles=given.is_new or (stored is not None and stored.shuffles),
         rates_vectors=stored is None or stored.rates_vectors,
         compresses_numbers=stored is None or stored.compresses_numbers,

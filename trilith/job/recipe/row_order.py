@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from graphlib import CycleError, TopologicalSorter
 from itertools import product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -50,6 +50,8 @@ _FEWEST_VALUES = 30
 _MOST_CLICKS = 4
 # Items are sorted by a key if this share of its changes has one direction. Some rows may have been appended.
 _SORTED_SHARE = 0.9
+# If this share of the first chunk has one time, a longer sample shows whether the time is constant or only coarse.
+_ONE_TIME, _ARRAYS = 0.9, 512  # that sample has about _ARRAYS chunks of single columns
 
 
 def infer_slates(
@@ -69,7 +71,7 @@ def infer_slates(
         kept = given.stored.inferred_slates
         is_read = kept.value and kept.value.column in (*features.columns, *clock)
         return kept if is_read else Decision(None)
-    records = _first_records(given, features, [*features.columns, *label.label_columns[:1], *clock])
+    records = _first_records(given, [*features.columns, *label.label_columns[:1], *clock])
     if records is None:
         return Decision(None)
     if has_ties:
@@ -147,42 +149,61 @@ def _typical_size(groups: I64) -> float:
     return float(np.median(np.bincount(groups)[groups]))
 
 
-def has_grouped_ties(given: RecipeInputs, features: FeatureSpec) -> bool:
-    """Return whether long runs of records have equal times, and are grouped by an ID or by their label."""
+def find_grouping(given: RecipeInputs, features: FeatureSpec) -> tuple[bool, bool]:
+    """Return `has_grouped_ties` and `is_grouped` of the ModelRecipe. A tie is a run of records with equal times."""
     if given.stored and not given.is_new:
-        return given.stored.has_grouped_ties
+        return given.stored.has_grouped_ties, given.stored.is_grouped
     task, time = task_of(given.job), resolve_timestamps(given.job)
     slate = [*filter(None, [given.job.settings.slate_column])]
-    clock, label = [time.column] if time else [], task.target().label_columns[:1]
-    names = [own.columns[0] for own in features.features if type(own) is Categorical] + [*label]
-    names = [task.events.user, task.events.column] if task.events else names
+    label = task.target().label_columns[:1]
+    names = [feature.columns[0] for feature in features.features if type(feature) is Categorical]
+    names = [task.events.user, task.events.column] if task.events else [*names, *label]
     names = [name for name in names if name not in (given.job.settings.computed or ())]
-    # Sorting reads a whole file, so first check on unsorted records that times recur at all.
-    head = _first_records(given, features, clock, is_unsorted=True) if time else None
-    may_tie = 2 * len(head[clock[0]].unique()) < len(head) if head else task.events and not time
-    if not (may_tie and (records := _first_records(given, features, [*names, *slate, *clock]))):
-        return False
+    if not (records := _sample_with_ties(given, [*names, *slate])):
+        return False, False
     zeros = np.zeros(len(records), np.int64)
     times_us = time.extract(InputRows(records, zeros, features.missing)) if time else zeros
     ties = np.cumsum(np.diff(times_us, prepend=times_us[0]) != 0)
     # A busy log has large ties that are seconds apart. Times before 1973 may be the numbers of days.
-    is_busy = times_us[0] > 1e14 and np.ptp(times_us) < ties[-1] * _LONGEST_GAP_US
-    if is_busy or _typical_size(ties) <= _LARGEST_SLATE:
-        return False
-    if not (ties.any() or task.events):
-        return True  # the sample may lie within one group
+    is_busy = times_us[0] > 1e14 and 0 < times_us[-1] - times_us[0] < ties[-1] * _LONGEST_GAP_US
+    are_large = not is_busy and _typical_size(ties) > _LARGEST_SLATE
+    if time and not task.events and _has_one_time(records[time.column]):
+        return are_large, not are_large  # the sample may lie within one group
     rows = np.sort(np.unique(slate_keys(records, slate, features.missing), return_index=True)[1])
-    ids = {name: slate_keys(records, [name], features.missing)[rows] for name in names}
-    # A log in time order is grouped by numbers and by IDs with few values, such as the hour.
-    names = [name for name in ids if name in label or len(np.unique(ids[name])) >= _FEWEST_VALUES]
-    return any(_is_grouped(ids[name], ties[rows]) for name in names)
+    has_grouped_ties = is_grouped = False
+    for name in {*names} - {time and time.column}:
+        ids = slate_keys(records, [name], features.missing)[rows]
+        # A log in time order is grouped by numbers and by IDs with few values, such as the hour.
+        if name in label or len(np.unique(ids)) >= _FEWEST_VALUES:
+            has_grouped_ties |= are_large and _is_grouped(ids, ties[rows])
+            is_grouped |= _is_grouped(ids, zeros[rows])
+    return has_grouped_ties, is_grouped
+
+
+def _sample_with_ties(given: RecipeInputs, columns: Sequence[str]) -> pa.RecordBatch | None:
+    """Return the first records with their times, or None if times rarely recur. An untimed recommender has one tie."""
+    if (time := resolve_timestamps(given.job)) is None:
+        return _first_records(given, columns) if task_of(given.job).events else None
+    # Sorting reads a whole file, so first check on unsorted records that times recur at all.
+    head = _first_records(given, [time.column], is_unsorted=True)
+    if head and 2 * len(head[time.column].unique()) >= len(head):
+        return None
+    records = _first_records(given, [*columns, time.column])
+    if records and not _has_one_time(records[time.column]):
+        return records
+    return _first_records(given, [*columns, time.column], chunks=1 + _ARRAYS // (len(columns) + 1))
+
+
+def _has_one_time(times: pa.Array[Any]) -> bool:
+    return bool(times.value_counts().field("counts").to_numpy().max() > _ONE_TIME * len(times))  # type: ignore[attr-defined]
 
 
 def _is_grouped(ids: U64, ties: I64) -> bool:
     """Return whether values recur within a tie, but hardly ever after another value."""
-    orders = np.array([ids, ids[np.lexsort((ids, ties))]])
-    in_file, if_sorted = np.count_nonzero(np.diff(orders)[:, np.diff(ties) == 0], axis=1)
-    return bool(in_file < min(1.1 * if_sorted, 0.75 * np.sum(np.diff(ties) == 0)))
+    is_tied = np.diff(ties) == 0
+    changes = np.count_nonzero(np.diff(ids)[is_tied])
+    changes_if_sorted = np.count_nonzero(np.diff(ids[np.lexsort((ids, ties))])[is_tied])
+    return bool(changes < min(1.1 * changes_if_sorted, 0.75 * is_tied.sum()))
 
 
 def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision[bool]:
@@ -195,7 +216,7 @@ def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision
         return Decision(False)
     if given.stored and not given.is_new:
         return given.stored.ignores_order
-    records = _first_records(given, features, [events.user, events.column])
+    records = _first_records(given, [events.user, events.column])
     if records is None:
         return Decision(False)
     users, items = (
@@ -233,7 +254,7 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
 
 
 def _first_records(
-    given: RecipeInputs, features: FeatureSpec, columns: Sequence[str], *, is_unsorted: bool = False
+    given: RecipeInputs, columns: Sequence[str], *, is_unsorted: bool = False, chunks: int = 1
 ) -> pa.RecordBatch | None:
     """Return enough first records of a job's files, or None. Reading a remote stream would delay every start.
 
@@ -244,8 +265,9 @@ def _first_records(
         return None
     unique = resolve_deduplication(given.job)
     names = [*dict.fromkeys([*columns, unique.column] if unique else columns)]
+    is_unsorted |= not source.order_by
     try:
-        records = given.sample.first_records(names, is_unsorted=is_unsorted or not source.order_by)
+        records = given.sample.first_records(names, chunks, is_unsorted=is_unsorted)
     except JobFileError:
         return None  # a run reports this when it opens the source, after the job's other errors
     if records is not None and unique:
@@ -254,6 +276,6 @@ def _first_records(
         if isinstance(time, OffsetClock):
             times_us = time.event_times_us(places)
         else:
-            times_us = time.extract(InputRows(records, places, features.missing))
+            times_us = time.extract(InputRows(records, places, given.job.settings.missing_strings))
         records = unique.without_duplicates(records, times_us)
     return records if records is not None and len(records) >= _FEWEST_RECORDS else None
