@@ -147,6 +147,25 @@ def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, u
     assert not id_notes(tmp_path, users, missing=[str(user)])
 
 
+def test_padding_is_advised_only_for_lists(tmp_path: Path) -> None:
+    lists = [{"name": "user", "kind": "multi_valued"}]
+    assert "`padding`" in id_notes(tmp_path, [[user, "0"] for user in USERS], features=lists)
+    assert id_notes(tmp_path, USERS + ["0"] * 20).endswith("`computed` column")
+
+
+def test_a_word_of_a_text_is_no_placeholder(tmp_path: Path) -> None:
+    split = [{"name": "user", "kind": "multi_valued", "separator": " "}]
+    assert not id_notes(tmp_path, ["second to none", "an undefined taste"], features=split)
+    assert "'undefined'" in id_notes(tmp_path, ["u1 u2", "u3 undefined"], features=split)
+
+
+def test_zero_is_no_placeholder_in_a_quantity(tmp_path: Path) -> None:
+    both = [{"name": "user", "kind": "categorical"}]
+    both.append({"name": "amount", "kind": "numeric", "column": "user"})
+    assert not id_notes(tmp_path, [*range(50), *[0] * 20], features=both)
+    assert "'-1' in 20" in id_notes(tmp_path, [*range(50), *[-1] * 20], features=both)
+
+
 def test_ids_that_rounding_merges_are_reported(tmp_path: Path) -> None:
     assert "IDs that merge" in id_notes(tmp_path, [f"12345.67890{n:02}" for n in range(100)])
     assert not id_notes(tmp_path, [f"2401.123{n:02}" for n in range(100)])

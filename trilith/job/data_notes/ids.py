@@ -59,6 +59,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str
     owners = {feature.by for feature in features if isinstance(feature, History)}
     owners |= {feature.attribute_of for feature in features if feature.attribute_of}
     owned = {column for feature in features if feature.name in owners for column in feature.columns}
+    numeric = {column for own in features if own.reads == "number" for column in own.columns}
     readers = {
         feature.column: feature
         for feature in features
@@ -86,11 +87,15 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str
                 )
         is_unusual = any(map(_is_placeholder, odd)) or _dominant_id_index(counts) is not None
         found = find_placeholders(values, counts, is_owner=column in owned) if is_unusual else {}
+        if column in numeric:
+            found.pop("0", None)
+        if found and _are_words(readers[column], values):
+            found = {text: found[text] for text in found if not re.search("[A-Za-z]", text)}
         if worst := sorted(found, key=lambda text: -found[text])[:5]:
             notes.append(
                 f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
                 f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; "
-                + _placeholder_advice(worst, spec, rows)
+                + _placeholder_advice(worst, spec, rows, readers[column].has_many)
             )
         yield from ((column, note) for note in notes)
 
@@ -121,7 +126,13 @@ def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[st
     return found
 
 
-def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows) -> str:
+def _are_words(feature: ValueFeature, values: Any) -> bool:
+    """Return whether a feature splits text into words. Unlike IDs, most words have no digits."""
+    with_digits = pc.match_substring_regex(values, r"\d").true_count
+    return feature.has_many and feature.separator == " " and 2 * with_digits < len(values)
+
+
+def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows, is_list: bool) -> str:
     """Advise `missing` only if it is safe: it applies to every column, including labels and numbers."""
     markers = pa.array(texts, pa.string())
     is_shared = not np.isnan(parse_numbers(markers).values).all() or any(
@@ -130,7 +141,8 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows) ->
         if name in rows
     )
     if is_shared:
-        return "if they stand for no ID, remove them from the data or with a `computed` column, or make a padded list `kind: sequence` with `padding`"
+        padding = ", or make a padded list `kind: sequence` with `padding`" if is_list else ""
+        return f"if they stand for no ID, remove them from the data or with a `computed` column{padding}"
     return (
         "list those that stand for no ID under `missing` in the job file, along with the data's other "
         "markers, such as NULL or NA, because the list replaces the default"
