@@ -71,13 +71,8 @@ def _count_duplicate_ids(head: EventChunk, name: str) -> int:
     distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)
     again = np.flatnonzero(first[numbers] != np.arange(len(fids)))
     again = again[fids[again] != missing_fid(_NO_SLOT)]
-    # If most values repeat, the column is not an event ID.
     if 2 * len(distinct) < len(fids):
         return 0
-    before = first[numbers[again]]
-    if any(
-        row_text(head.columns, row) != row_text(head.columns, other)
-        for row, other in zip(again.tolist(), before.tolist(), strict=True)
-    ):
-        return 0
-    return len(again)
+    pairs = zip(again.tolist(), first[numbers[again]].tolist(), strict=True)
+    are_copies = all(row_text(head.columns, a) == row_text(head.columns, b) for a, b in pairs)
+    return len(again) if are_copies else 0

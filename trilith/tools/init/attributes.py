@@ -163,10 +163,8 @@ def _list_separator(column: ColumnProfile) -> str | None:
     if column.words[-1:] == ("category",) and any(" > " in value for value in values):
         return None  # one path in a taxonomy, such as "Food, Beverages & Tobacco > Tea"
     separator = max("|;,", key=lambda sign: sum(sign in value for value in values))
-    lists = [
-        [part.strip() for part in value.split(separator)] for value in values if separator in value
-    ]
-    parts = [part for own in lists for part in own]
+    lists = [value for value in values if separator in value]
+    parts = [part.strip() for value in lists for part in value.split(separator)]
     if not parts and column.words[-1:] in (("tags",), ("genres",), ("categories",)):
         return column.separator or ","  # a later item may have several
     if not parts or (np.mean([len(part.split()) for part in parts]) > 4 and not is_named):

@@ -57,6 +57,7 @@ _DISTINCT = 0.95
 _HANDLE = ("handle",)
 _PARENTS = "parent|parentid|parentsku"
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
+_OBJECTS = re.compile(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""")
 _PAGE_WORDS = word_set(
     "image images img thumbnail seo poster email tax taxable download button visible position allow allowed policy"
 )
@@ -154,11 +155,8 @@ class CatalogDrafter(RecommenderDrafter):
         used = [item, *filter(None, map(self._export_column, links))]
         features += self._infer_attributes(np.full_like(item.codes, -1), item, model["item"], used)
         source = self._sections["source"]
-        if (
-            source["format"] in ("csv", "tsv")
-            and "quote" not in source
-            and len(source.get("delimiter", ",")) == 1
-        ):
+        is_quoted = "quote" not in source and len(source.get("delimiter", ",")) == 1
+        if source["format"] in ("csv", "tsv") and is_quoted:
             source["newlines_in_values"] = True  # the next export may have them
         self._reasons |= {
             "model": "the file is a list of items",
@@ -301,17 +299,12 @@ class CatalogDrafter(RecommenderDrafter):
             or sum(bool(_LINK.match(v[:300])) for v in values) > len(values) / 2
         ):
             return "it is a link, an address or a setting of the site"
-        if (
-            sum(bool(re.match(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""", v)) for v in values)
-            > len(values) / 2
-        ):
+        if sum(bool(_OBJECTS.match(value)) for value in values) > len(values) / 2:
             return "it holds objects"
         is_unique = len(column.values) > 0.9 * max(described, column.present.sum())
-        return (
-            "it only names the item"
-            if is_unique and kind == "categorical" and not column.has_name_in(GROUPS)
-            else None
-        )
+        if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
+            return "it only names the item"
+        return None
 
 
 def _id_rank(column: ColumnProfile) -> int:
@@ -343,11 +336,8 @@ def _id_rank(column: ColumnProfile) -> int:
     if last == "stock" or not any(conditions):
         return 0
     # A column with gaps would lose items.
-    return (
-        2
-        + [*map(bool, conditions)].index(True)
-        + len(conditions) * int(column.present.mean() < 0.9)
-    )
+    penalty = len(conditions) if column.present.mean() < 0.9 else 0
+    return 2 + [*map(bool, conditions)].index(True) + penalty
 
 
 def _is_distinct(column: ColumnProfile) -> bool:

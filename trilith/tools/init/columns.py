@@ -103,7 +103,7 @@ class ColumnProfile:
     def english_words(self) -> tuple[str, ...]:
         """The name's words in English and in its order, such as (user, id) for id_usuario or Kundennummer."""
         plain = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", self.name))
-        spelled = map(str.lower, _WORD.findall(_COMPOUND.sub(r"\1 \2", plain)))
+        spelled = name_words(_COMPOUND.sub(r"\1 \2", plain))
         words = [
             _ENGLISH.get(word, word) for word in spelled if word not in ("de", "du", "del", "do")
         ]

@@ -50,7 +50,6 @@ _SLATES = word_set("impression request query search srch slate pageview display"
 _NO_OWNER = "its length varies; it may be the `weights` of a list"
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
-_ENOUGH_OF_A_CLASS = 100
 
 
 def _draft_one_table(tables: Sequence[str], options: Options) -> Draft:
@@ -191,11 +190,6 @@ class _LabelDrafter(Drafter):
             self._notes.append(
                 "all sampled records have the same label, so leaks were not detected"
             )
-        rarer = int(min(target.sum(), len(target) - target.sum()))
-        if label.is_binary and self._sample.is_complete and rarer < _ENOUGH_OF_A_CLASS:
-            self._notes.append(
-                f"few records have the rarer label ({rarer}), so the model may not beat the base rate"
-            )
 
     def _add_weight(self) -> None:
         """Make a column the weight if it is given or counts the examples, so that it is no feature."""
@@ -246,7 +240,7 @@ class _LabelDrafter(Drafter):
 
     def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
         options, label = self._options, self._label
-        kinds = self._feature_kind_overrides()
+        kinds = self._kinds
         kept = set(self._kept)
         if options.item is not None and not label.explode:
             kept.add(self._find_column(options.item, "--item"))
@@ -254,6 +248,8 @@ class _LabelDrafter(Drafter):
             raise InitError(f"{label.column.name} is the label, so it cannot be a feature")
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         classes = {*label.column.values} if label.column.numbers is None else set()
+        weight = self._sections.get("weight", {}).get("column")
+        used = {label.column.name, time and time.column.name, weight}
         features, blanks = [], set[str]()
         # The user comes first, because statistics take the first context feature for the user.
         for column in sorted(self._columns.values(), key=lambda c: not c.has_name_in(USER_WORDS)):
@@ -261,11 +257,7 @@ class _LabelDrafter(Drafter):
             if name == next(iter(exploded), None):
                 entry = {"name": exploded[name], "kind": "categorical"}
                 features.append(Feature(entry, f"each item of {name}"))
-            elif (
-                column is label.column
-                or (time and column is time.column and name not in kept)
-                or (name == self._sections.get("weight", {}).get("column") and name not in kept)
-            ):
+            elif name in used and name not in kept:
                 continue
             elif name in self._dropped:
                 self._excluded.append(ExcludedColumn(name, "as given"))
@@ -359,8 +351,6 @@ class _LabelDrafter(Drafter):
             return str(next(iter(self._label.explode["columns"])))
         if self._options.item is not None:
             return self._find_column(self._options.item, "--item")
-        names = (
-            feature.entry["name"] for feature in features if feature.entry["kind"] == "categorical"
-        )
-        found = (self._columns[name] for name in names if name in self._columns)
-        return next((column.name for column in found if column.has_name_in(ITEM_WORDS)), None)
+        names = [own.entry["name"] for own in features if own.entry["kind"] == "categorical"]
+        columns = filter(None, map(self._columns.get, names))
+        return next((column.name for column in columns if column.has_name_in(ITEM_WORDS)), None)

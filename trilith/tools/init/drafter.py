@@ -222,14 +222,14 @@ class Drafter:
 
     @cached_property
     def _kept(self) -> set[str]:
-        kept = {self._find_column(name, "--keep") for name in self._options.keep}
-        return kept.union(self._feature_kind_overrides())
+        return {self._find_column(name, "--keep") for name in self._options.keep}.union(self._kinds)
 
     @cached_property
     def _dropped(self) -> set[str]:
         return {self._find_column(name, "--drop") for name in self._options.drop}
 
-    def _feature_kind_overrides(self) -> dict[str, str]:
+    @cached_property
+    def _kinds(self) -> dict[str, str]:
         kinds = {
             self._find_column(name, "--kind"): kind for name, kind in self._options.kinds.items()
         }

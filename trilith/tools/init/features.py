@@ -11,12 +11,7 @@ import pyarrow.types as pt
 
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.columns import (
-    ITEM_WORDS,
-    USER_WORDS,
-    effect_size,
-    word_set,
-)
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 from trilith.tools.init.integers import EXACT, supported_kinds
 
@@ -93,11 +88,8 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
     if role := exclusion_reason_by_name(column.name):
         return role
     # IDs that recur in a large file may hardly repeat in a sample of it.
-    if (
-        distinct < (0.95 if is_complete else 0.998) * count
-        or count < 10
-        or column.has_name_in(USER_WORDS | ITEM_WORDS)
-    ):
+    recurs = distinct < (0.95 if is_complete else 0.998) * count
+    if recurs or count < 10 or column.has_name_in(USER_WORDS | ITEM_WORDS):
         return None
     numbers = column.amounts
     if numbers is None:
@@ -116,20 +108,18 @@ def infer_features(
     feature = infer_feature(column)
     if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
         return [feature]
-    ids, number = (infer_feature(column, kind=kind).entry for kind in ("categorical", "numeric"))
+    ids = Feature(infer_feature(column, "categorical").entry, f"{len(column.values):,} values")
+    number = infer_feature(column, "numeric").entry
     kinds = supported_kinds(column.amounts, labels, may_recur=may_recur)
     if kinds == ["numeric"]:
         return [Feature(number, "integers that behave like quantities")]
     if kinds == ["categorical"] and not column.number_format:  # a unit shows a quantity
-        return [Feature(ids, f"{len(column.values):,} values")]
-    name = f"{ids['name']}_number"
+        return [ids]
+    name = f"{ids.entry['name']}_number"
     while name in taken:
         name += "_"
     number |= {"name": name, "column": column.name, "ignore_invalid": True}  # IDs may be words
-    return [
-        Feature(ids, f"{len(column.values):,} values"),
-        Feature(number, "the same integers as quantities"),
-    ]
+    return [ids, Feature(number, "the same integers as quantities")]
 
 
 def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:

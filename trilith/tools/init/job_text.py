@@ -277,13 +277,10 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
     if "event" in model:
         event[model["event"]] = max(model["weights"], key=model["weights"].get)
     if "join" in draft.sections:
+        click = {REQUEST: "REQUEST_ID", ITEM: "ITEM"}
         return [
             ("request", "Request a slate", curl_command("recommend", {"context": user, "k": 10})),
-            (
-                "click",
-                "Send a click",
-                curl_command("feedback", {REQUEST: "REQUEST_ID", ITEM: "ITEM"}),
-            ),
+            ("click", "Send a click", curl_command("feedback", click)),
             ("new item", "Add an item", curl_command(stream, new)),
             ("event", "Send an event from outside the feed", curl_command(stream, event)),
         ]
@@ -372,13 +369,10 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
         return [f"{indent}of: [", *(f"{indent}  {row}," for row in rows), f"{indent}  ]"]
     if (is_short and not own) or not isinstance(value, dict):
         return [_append_comment(line, reason)]
-    inner = (
-        _section_lines(_yaml_string(name), item, own, f"{indent}  ") for name, item in value.items()
-    )
-    return [
-        _append_comment(f"{indent}{key}:", reason),
-        *(line for lines in inner for line in lines),
-    ]
+    lines = [_append_comment(f"{indent}{key}:", reason)]
+    for name, item in value.items():
+        lines += _section_lines(_yaml_string(name), item, own, f"{indent}  ")
+    return lines
 
 
 def _append_comment(line: str, reason: str | None) -> str:
@@ -392,11 +386,8 @@ def _one_line(text: str) -> str:
 def _to_yaml(value: Any) -> str:
     """Format a value in YAML's flow style."""
     if isinstance(value, dict):
-        return (
-            "{"
-            + ", ".join(f"{_yaml_string(key)}: {_to_yaml(item)}" for key, item in value.items())
-            + "}"
-        )
+        members = (f"{_yaml_string(key)}: {_to_yaml(item)}" for key, item in value.items())
+        return "{" + ", ".join(members) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_to_yaml, value)) + "]"
     return _yaml_string(escape_variables(value)) if isinstance(value, str) else json.dumps(value)

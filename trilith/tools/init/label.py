@@ -191,11 +191,10 @@ def _string_rule(column: ColumnProfile) -> str:
     plain = {value.strip(): value.strip().lower() for value in column.values}
     positive = [value for value, low in plain.items() if low in _POSITIVE]
     negative = [value for value, low in plain.items() if low in NEGATIVE or _NEGATED.match(low)]
-    if (
-        negative
-        and 1 < len(plain) <= _MOST_CLASSES
-        and not (positive and _values_mostly_in(column, positive + negative))
-    ):
+    known = {*positive, *negative}
+    is_known = [value.strip() in known for value in column.values]
+    are_known = positive and column.counts[is_known].sum() >= 0.98 * column.counts.sum()
+    if negative and 1 < len(plain) <= _MOST_CLASSES and not are_known:
         positive = [value for value in plain if value not in negative]
     if not positive and len(plain) == 2:
         positive = [column.values[int(column.counts.argmin())].strip()]
@@ -211,11 +210,6 @@ def _string_rule(column: ColumnProfile) -> str:
     return f"== {quoted[0]}" if len(quoted) == 1 else f"in [{', '.join(quoted)}]"
 
 
-def _values_mostly_in(column: ColumnProfile, values: Sequence[str]) -> bool:
-    is_among = [value.strip() in values for value in column.values]
-    return bool(column.counts[is_among].sum() >= 0.98 * column.counts.sum())
-
-
 def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -> Label | None:
     """Return the label of a log that lists the items shown in each record, or None for any other log."""
     own = column.lists
@@ -223,11 +217,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
     is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
     if is_flags and not column.is_list:
         return None
-    lists = [
-        column
-        for column in others
-        if column.is_list and any(len(items) > 1 for items in column.lists)
-    ]
+    lists = [other for other in others if other.is_list and max(map(len, other.lists)) > 1]
     if has_labeled_items(column):
         explode = _explode_section(column, lists) | {"label_after": flat[0][-2]}
         return Label(column, "each item ends with its label", section=None, explode=explode)

@@ -100,10 +100,8 @@ def _draft_from_log(
         if options.catalog is not None:
             guesses += sample.columns.values()
         for item in filter(None, guesses):
-            if (
-                len({*ids.values} & {*item.values})
-                > 0.2 * min(len(ids.values), len(item.values)) * sample.is_complete
-            ):
+            shared = len({*ids.values} & {*item.values})
+            if shared > 0.2 * min(len(ids.values), len(item.values)) * sample.is_complete:
                 draft = replace(lister.build_catalog_draft(item, ids.values), data=other)
                 drafts.append(((item.name == ids.name, len(draft.features)), draft))
                 break
@@ -145,10 +143,8 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
     sections = log.sections | {
         "stages": {"items": {"path": catalog.data} | catalog.sections["source"]} | stages
     }
-    if (
-        "serve" in catalog.sections
-        and (recommend := catalog.sections["serve"]["recommend"])["available"] not in taken
-    ):
+    recommend = catalog.sections.get("serve", {}).get("recommend")
+    if recommend and recommend["available"] not in taken:
         sections["serve"] = {"recommend": recommend | {"item": item}}
     sections["model"] |= {"catalog_only": True}
     if "missing" in catalog.sections:

@@ -161,10 +161,8 @@ def error_reduction(groups: I64, residuals: F64) -> float:
     if covariance <= 0:
         return 0.0
     variance = 2 * weights**2 @ (squares**2 - np.bincount(groups, squared**2))
-    if (
-        covariance
-        <= _DEVIATIONS * abs(variance) ** 0.5 + _LARGEST_TERMS * (weights * squares).max()
-    ):
+    by_chance = _DEVIATIONS * abs(variance) ** 0.5 + _LARGEST_TERMS * (weights * squares).max()
+    if covariance <= by_chance:
         return 0.0
     return float(covariance**2 / (weights**2 @ ((counts - 2) * sums**2 + squares)))
 

@@ -188,11 +188,8 @@ class RecommenderDrafter(Drafter):
         largest = sorted(free, key=lambda column: -len(column.values))[: len(missing)]
         if not are_named and all(column in largest for column in free[: len(missing)]):
             free = free[: len(missing)]
-        if (
-            missing
-            and len(free) == len(missing)
-            and (self._options.wants_recommender or not are_named)
-        ):
+        may_guess = self._options.wants_recommender or not are_named
+        if missing and may_guess and len(free) == len(missing):
             found |= dict(zip(missing, free, strict=True))
             self._reject_basket_format(found["user"], found["item"])
             guesses = " and ".join(f"{found[role].name} is the {role}" for role in missing)
@@ -223,10 +220,8 @@ class RecommenderDrafter(Drafter):
                 "the order of the file, give --time none"
             )
         for column in self._unused_columns(used):
-            if (
-                column.numbers is not None
-                and 0 < (count := (column.numbers < 0).sum()) < len(column.codes) / 2
-            ):
+            count = 0 if column.numbers is None else (column.numbers < 0).sum()
+            if 0 < count < len(column.codes) / 2:
                 self._notes.append(
                     f"{column.name} is negative in {count:,} sampled records; if they are refunds, remove "
                     "them or give them a type of weight 0 (--event, --weight), or they count as purchases"
@@ -238,12 +233,9 @@ class RecommenderDrafter(Drafter):
         """Return the column that identifies a visitor in the records without a user, if there is one."""
         if (name := self._options.guest) is not None:
             return self._given_column(name, "--guest", used)
-        free = [
-            column
-            for column in self._unused_columns(used)
-            if (column.present & ~user.present).mean() > 0.01
-        ]
-        return best_column_by_name(list(filter(may_be_id, free)), [_GUEST_WORDS, _SESSION_WORDS])
+        ids = filter(may_be_id, self._unused_columns(used))
+        free = [column for column in ids if (column.present & ~user.present).mean() > 0.01]
+        return best_column_by_name(free, [_GUEST_WORDS, _SESSION_WORDS])
 
     def _given_column(self, name: str, option: str, used: Sequence[ColumnProfile]) -> ColumnProfile:
         if (column := find_column(self._columns, name, option)) in used:
@@ -293,11 +285,8 @@ class RecommenderDrafter(Drafter):
             if not 0 < len(column.values) <= _MOST_TYPES:
                 raise InitError(f"--event: {name} must have 1 to {_MOST_TYPES} types, such as view")
             return column
-        found = [
-            column
-            for column in self._unused_columns(used)
-            if name is None and self._has_event_types(column, item)
-        ]
+        free = self._unused_columns(used) if name is None else []
+        found = [column for column in free if self._has_event_types(column, item)]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
         return max(found, key=lambda column: column.name_has_any_word(_EVENT_WORDS), default=None)
@@ -337,7 +326,6 @@ class RecommenderDrafter(Drafter):
     def _infer_attributes(
         self, visitors: I64, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
-        kinds = self._feature_kind_overrides()
         features, blanks = [], set[str]()
         stock = self._stock_column(used)
         for name, column in self._columns.items():
@@ -348,10 +336,10 @@ class RecommenderDrafter(Drafter):
             if reason := "as given" if name in self._dropped else reason:
                 self._excluded.append(ExcludedColumn(name, reason))
                 continue
-            feature = self._attribute(column, item, kinds.get(name))
+            feature = self._attribute(column, item, self._kinds.get(name))
             if column is stock:
                 is_count = column.numbers is not None and not column.values[0].isalpha()
-                kind = kinds.get(name, "numeric" if is_count else "categorical")
+                kind = self._kinds.get(name, "numeric" if is_count else "categorical")
                 feature = Feature(
                     infer_attribute(column, kind).entry,
                     "withdraws the item while it is 0, false or sold out",

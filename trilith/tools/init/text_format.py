@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -21,10 +20,8 @@ from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.sources.quoting import required_fields
-from trilith.ingest.stream.events import EventChunk
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
-from trilith.ps.stream import Span
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
 from trilith.tools.init.errors import InitError
 
@@ -116,17 +113,14 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
 
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
     """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
-    spread = records.take(np.arange(0, len(records), max(1, len(records) // 2_000)))
+    spread = records[:: max(1, len(records) // 2_000)]
     marked = [name for name in spread.schema.names if _contains(spread[name], _SEPARATED_DIGITS)]
     spread = spread.select(marked)
     english = [{"thousands": ","}]
     others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
-    choices: list[dict[str, str]] = [
-        {},
-        *(english + others if delimiter == "," else others + english),
-    ]
+    choices = english + others if delimiter == "," else others + english
     best = max(
-        choices if marked else [{}],
+        [{}, *choices] if marked else [{}],
         key=lambda marks: sum(map(_is_numeric, _normalize_numbers(spread, marks).columns)),
     )
     # A number such as 1.471,75 needs no setting, but it shows how to read 1.152.
@@ -151,9 +145,7 @@ def _contains(column: Column, pattern: str) -> bool:
 
 
 def _normalize_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
-    chunk = EventChunk(Span("", 0, len(records)), np.arange(len(records)), records)
-    normalizer = NumberNormalizer(records.schema.names, NumberSeparators(**marks))
-    return normalizer.normalize(chunk).columns
+    return NumberNormalizer(records.schema.names, NumberSeparators(**marks)).normalize_rows(records)
 
 
 def _is_numeric(column: Column) -> bool:
@@ -203,10 +195,10 @@ def _has_stray_quotes(text: str, delimiter: str) -> bool:
     if '"' not in text:
         return False
     rows = [line.rstrip("\r").split(delimiter) for line in text.split("\n") if line.strip()]
-    width = _modal_field_count(rows)[1]
+    share, width = _modal_field_count(rows)
     opened = [(row, cell) for row in rows for cell in row if cell.startswith('"')]
     stray = sum(len(row) == width and not cell[1:].endswith('"') for row, cell in opened)
-    return stray > len(opened) / 2 and _modal_field_count(rows)[0] == 1
+    return stray > len(opened) / 2 and share == 1
 
 
 def _has_multiline_values(text: str, delimiter: str) -> bool:
