@@ -20,6 +20,7 @@ from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.arrow import is_list
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features import Categorical
 from trilith.model.features.rows import InputRows
@@ -48,6 +49,8 @@ _LEAST_SHARE = 0.05
 _FEWEST_VALUES = 30
 # If a group has more clicks, one label reveals little about another, and shuffling its rows trains a better model.
 _MOST_CLICKS = 4
+# Hashing whole lists is slow, so only this many list columns are tried as the key of a slate.
+_MOST_LISTS = 4
 # Items are sorted by a key if this share of its changes has one direction. Some rows may have been appended.
 _SORTED_SHARE = 0.9
 # If this share of the first chunk has one time, a longer sample shows whether the time is constant or only coarse.
@@ -82,7 +85,9 @@ def infer_slates(
     times_us = places if time is None else time.extract(rows)
     permutation = np.random.default_rng(0).permutation(places)
     best, best_share = None, _LEAST_SHARE + 2 / len(places) ** 0.5
-    ids = {name: slate_keys(records, [name], features.missing) for name in features.columns}
+    lists = [field.name for field in records.schema if is_list(field.type)]
+    names = [name for name in features.columns if name not in lists[_MOST_LISTS:]]
+    ids = {name: slate_keys(records, [name], features.missing) for name in names}
     names = [name for name in ids if clock or len(np.unique(ids[name])) >= _FEWEST_VALUES]
     labels = slate_keys(records, label.label_columns[:1], features.missing)
     for name, reach in product(names, _REACHES):
