@@ -280,15 +280,19 @@ def init(
                 "--item or --catalog"
             )
         notes = list(draft.notes)
-        if not draft.is_catalog:
-            if online:  # a new closed loop has no examples yet, so try a job that reads the data
-                tried = job_text.render_job_file(without_catalog(offline), name, output.name)
-                job = parse_job(tried, file=str(output), folder=output.parent.absolute())
+        # A new closed loop has no examples yet, and a text encoder needs a download.
+        base = without_catalog(offline) if online else draft
+        plain = [feature for feature in base.features if feature.entry["kind"] != "text"]
+        if plain and not draft.is_catalog:
+            tried = replace(base, features=plain, notes=notes)
+            tried_text = job_text.render_job_file(tried, name, output.name)
+            job = parse_job(tried_text, file=str(output), folder=output.parent.absolute())
             output.parent.mkdir(parents=True, exist_ok=True)  # the job's paths start there
             status = make_console(stderr=True).status("trying the job on a sample", spinner="line")
             with status, on_first_compile(status.update):
-                summary, notes = try_draft(replace(offline, notes=notes), job, SystemClock())
-            draft = replace(draft, reasons=draft.reasons | {"trial": summary})
+                summary, notes = try_draft(tried, job, SystemClock(), keep_going=keep_going)
+            without = "without text features, " if len(plain) < len(base.features) else ""
+            draft = replace(draft, reasons=draft.reasons | {"trial": without + summary})
         write_output(output, text)
     store = job_text.store_path(name)
     if (output.parent / store).exists():

@@ -10,6 +10,7 @@ from trilith.job.opening.file import detect_format, source_section
 from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
+from trilith.tools.init.errors import InitError
 from trilith.tools.init.sample import sample_data
 from trilith.tools.init.text_format import FormatOptions
 
@@ -73,8 +74,22 @@ def test_libffm_fields_are_numbers_ids_or_lists(tmp_path):
 )
 def test_sample_from_across_the_file_decides_the_columns(tmp_path, entries, columns):
     (path := tmp_path / "train").write_text("".join(f"1 {entries(n)}\n" for n in range(12_000)))
-    names = sample_data(str(path), FormatOptions()).records.schema.names
-    assert names == ["label", *columns.split()]
+    sample = sample_data(str(path), FormatOptions())
+    assert sample.records.schema.names == ["label", *columns.split()]
+    assert any("the sample lacks" in note for note in sample.notes) == (columns == "qid f1 f2")
+
+
+@pytest.mark.parametrize("line", ["1 a:0.5 b:1 c:2", "1,1:0.5,2:1,3:2", "1,3 1:0.5 2:1 3:2"])
+def test_variants_of_libsvm_are_not_read_as_ids(tmp_path, line):
+    (path := tmp_path / "train").write_text(f"{line}\n" * 20)
+    with pytest.raises(InitError, match="libsvm"):
+        sample_data(str(path), FormatOptions())
+
+
+@pytest.mark.parametrize("line", ["1,2,5:0.7 6:0.2 7:0.1 8:1", "1,os:1,site:3,app:4"])
+def test_delimited_weights_and_prefixed_ids_are_not_libsvm(tmp_path, line):
+    (path := tmp_path / "train").write_text(f"{line}\n" * 20)
+    assert sample_data(str(path), FormatOptions()).source["format"] == "csv"
 
 
 @pytest.mark.parametrize("grades", [2, 5])

@@ -72,6 +72,91 @@ def test_features_that_never_recur_or_give_away_the_label_are_reported():
     assert {*re.findall(r"--drop (\w+)", " ".join(notes))} - {"columns"} == {*leaks, "tokens"}
 
 
+@pytest.mark.parametrize("rows", [300, ROWS])
+def test_leaks_by_position_weight_or_history_are_reported_in_small_files_too(rows):
+    rng = np.random.default_rng(3)
+    items = np.char.add("i", rng.integers(300, size=(ROWS, 9)).astype(str))
+    tags = np.char.add("t", rng.integers(30, size=(ROWS, 3)).astype(str))
+    some = CLICKS & (rng.random(ROWS) < 0.5)
+    history = np.column_stack([items[:, 1:4], np.where(CLICKS, items[:, 0], items[:, 4])])
+    leaks = {
+        "tag_weights": rng.random((ROWS, 3)) + CLICKS[:, None],
+        "flags": np.eye(2, dtype=int)[CLICKS * 1],
+        "history": rng.permuted(history, axis=1),
+        "entry": np.column_stack([tags, np.where(some, "bought", tags[:, 0])]),
+        "component": np.column_stack([rng.random((ROWS, 5)), some]),
+    }
+    honest = {
+        "ad_id": ADS,
+        "click": CLICKS,
+        "item_id": items[:, 0],
+        "seen": items[:, 5:],
+        "tags": tags,
+    }
+    report = init({name: column[:rows].tolist() for name, column in (honest | leaks).items()})
+    notes = " ".join(note for note in report["notes"] if "may leak" in note)
+    assert {*re.findall(r"\w+", notes)} & {*honest, *leaks} == {*leaks}
+
+
+def test_missing_labels_do_not_excuse_features_that_reject_records_together():
+    columns = {
+        own: ["x" if n % 6 == at else "5" for n in range(ROWS)] for at, own in enumerate("ab")
+    }
+    columns["click"] = pa.array(CLICKS, mask=np.arange(ROWS) < 200)
+    kinds = "--kind=a=numeric", "--kind=b=numeric"
+    assert "reject 33%" in init(columns, *kinds, code=2)["message"]
+    assert any("reject 33%" in note for note in init(columns, *kinds, "--keep-going")["notes"])
+
+
+@pytest.mark.parametrize(("kept", "first_label"), [(600, 0), (5_000, 100)])
+def test_broken_lines_count_late_in_a_long_file_and_beside_missing_labels(
+    monkeypatch, kept, first_label
+):
+    monkeypatch.setattr("trilith.tools.init.sample._KEPT_RECORDS", kept)
+    lines = (
+        f"a{n % 9},{n % 2 if n >= first_label else ''}{',x' * (n >= 1_500)}\n" for n in range(3_000)
+    )
+    Path("log.csv").write_text("ad,label\n" + "".join(lines))
+    total = min(kept, 3_000)
+    assert f"{total // 2:,} of {total:,} records" in run("init", "log.csv", code=5).output
+
+
+def test_trial_leaves_out_text_and_unlabeled_records_and_tests_no_weightless_ones():
+    at = np.arange(ROWS)
+    columns = {"ts": 1_700_000_000 + 60 * at, "click": pa.array(CLICKS, mask=at < 1_000)}
+    columns |= {"title": [f"ad {ad}" for ad in ADS], "w": 1.5 * (at < 1_800)}
+    assert init(columns, "--kind=title=text", "--weight=w")["reasons"]["trial"] == (
+        "without text features, trained on 800 examples; too few remain for a test"
+    )
+
+
+def test_trial_does_not_claim_that_the_catalog_lacks_its_items(caplog):
+    events = (f"u{n % 17},i{n % 30},{1_700_000_000 + 60 * n}\n" for n in range(200))
+    Path("log.csv").write_text("user_id,item_id,ts\n" + "".join(events))
+    Path("items.csv").write_text("item_id,brand\n" + "".join(f"i{n},b{n % 3}\n" for n in range(30)))
+    output = run("init", "log.csv", "--online", "--catalog=items.csv").output
+    assert "is not in the catalog" not in output + caplog.text
+
+
+def test_no_job_is_written_if_only_unlabeled_records_have_a_time():
+    at = np.arange(ROWS)
+    times, labels = pa.array(1_700_000_000 + at, mask=at < 100), pa.array(CLICKS, mask=at >= 100)
+    assert "--time none" in init({"ts": times, "click": labels}, "--time=ts", code=2)["message"]
+
+
+def test_unknown_loss_is_reported():
+    assert "poisson" in init({"click": ADS}, "--loss=huber", "--keep=ad_id", code=2)["message"]
+
+
+@pytest.mark.parametrize("options", [[], ["--drop=f3"]])
+def test_libsvm_index_that_is_left_out_is_in_no_list(options):
+    lines = (f"{y:d} 3:{y / 2} {10 + n % 50}:1\n" for n, y in enumerate(CLICKS))
+    Path("log.svm").write_text("".join(lines))
+    report = json.loads(run("init", "log.svm", "--json", *options).stdout)
+    assert "ids" in report["reasons"]["features"]
+    assert float(re.search(r"log loss (\S+)", report["reasons"]["trial"])[1]) > 0.65
+
+
 def test_speed_of_a_wide_job_is_reported(monkeypatch):
     monkeypatch.setattr("trilith.tools.init.trial._WIDE", 1)
     assert any("examples per second" in note for note in init({})["notes"])

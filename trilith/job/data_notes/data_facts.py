@@ -33,7 +33,6 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.ingest.stream.source import Source
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureSpec
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -121,12 +120,12 @@ def profile_data(plan: Plan, first: int | None = None) -> DataFacts:
     seen = _SampleTotals(plan)
     for name in map(in_file_order, chosen):
         try:
-            length = first or _partition_length(plan.source, name)
+            length = first or plan.source.count_records(name)
         except SourceError as error:
             failure = failure or error
             length = error.offset
-        total = None if total is None or length is None else total + length
-        for begin, end in sample_spans(length, count):
+        total = None if total is None or length in (None, BEYOND) else total + length
+        for begin, end in sample_spans(None if length == BEYOND else length, count):
             seen.add(read_span(plan, name, begin, end))
     return seen.to_data_facts(len(names), len(chosen), total, failure)
 
@@ -154,12 +153,6 @@ def sample_spans(
     else:
         begins = np.linspace(0, length - size, count).astype(int).tolist()
     return [(begin, min(begin + size, length)) for begin in begins]
-
-
-def _partition_length(source: Source, partition: str) -> int | None:
-    """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
-    length = source.count_records(partition)
-    return None if length == BEYOND else length
 
 
 def read_span(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64, I64, Bool
+    from collections.abc import Callable, Iterable, Iterator
+
+    from trilith.base.arrays import F64, I64
 
 # The shares of the label's variance from which a column is suspicious, and from which it is a copy with a
 # few errors. Honest features, such as yesterday's price, explain much more of a numeric label.
@@ -48,32 +50,40 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
     return Leak(f"it explains {share:.0%} of the label's variance")
 
 
-def find_list_leak(codes: I64, lengths: I64, labels: F64) -> Leak | None:
-    """Test the lengths of lists, and then the most telling ID of each. `codes` has the IDs of all lists."""
-    is_fitted, residuals = _fitted_half(labels)
+def find_summary_leak(summarize: Callable[[F64], Iterable[Any]], labels: F64) -> Leak | None:
+    """Test summaries of lists on half of the rows. `summarize` gets the others' centered labels, and 0 for these."""
+    is_tested = (np.random.default_rng(0).random(len(labels)) >= 0.5) | np.isnan(labels)
+    mean = labels[~is_tested].sum() / max((~is_tested).sum(), 1)
+    summaries = summarize(np.where(is_tested, 0, labels - mean))
+    leaks = (find_leak(own[is_tested], labels[is_tested], is_number=True) for own in summaries)
+    return next(filter(None, leaks), None)
+
+
+def summarize_lists(codes: I64, lengths: I64, weightings: list[F64], labels: F64) -> Iterator[Any]:
+    """Yield numbers for each list that may predict the labels. `codes` and each weighting cover all entries."""
+    yield np.where(lengths, lengths, np.nan)
     rows = np.repeat(np.arange(len(lengths)), lengths)
-    effects = np.bincount(codes, residuals[rows]) / (np.bincount(codes, is_fitted[rows]) + 10)
+    effects = np.bincount(codes, labels[rows]) / (np.bincount(codes, labels[rows] != 0) + 10)
     highest, lowest = np.zeros((2, len(lengths)))
     np.maximum.at(highest, rows, effects[codes])
     np.minimum.at(lowest, rows, effects[codes])
-    leak = find_leak(np.where(lengths, lengths, np.nan), labels, is_number=True)
-    return leak or find_leak((highest + lowest)[~is_fitted], labels[~is_fitted], is_number=True)
+    yield highest + lowest
+    # Group entries by ID, or by position from either end. Among few IDs, such as flags, both count.
+    positions = np.arange(len(rows)) - (lengths.cumsum() - lengths)[rows]
+    flags = codes * lengths.max() if len(effects) <= MOST_VALUES else 0
+    for weights in weightings:
+        yield np.bincount(rows, weights, len(lengths)) / np.maximum(lengths, 1)
+        for groups in (codes, flags + positions, flags + lengths[rows] - positions):
+            squares = np.bincount(groups, weights**2, 1) + 1e-30
+            best = np.argmax(np.bincount(groups, weights * labels[rows], 1) ** 2 / squares)
+            yield np.bincount(rows, weights * (groups == best), len(lengths))
 
 
-def find_vector_leak(vectors: F64, labels: F64) -> Leak | None:
-    """Test a linear combination of the components that are most correlated with the label."""
-    is_fitted, residuals = _fitted_half(labels)
+def summarize_vectors(vectors: F64, labels: F64) -> tuple[F64, F64]:
+    """Return the component that is most correlated with the labels, and a linear combination of the best ones."""
     scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + 1e-30)
-    best = scaled[:, np.argsort(-np.abs(residuals @ scaled))[:16]]
-    scores = best @ np.linalg.lstsq(best[is_fitted], residuals[is_fitted], rcond=None)[0]
-    return find_leak(scores[~is_fitted], labels[~is_fitted], is_number=True)
-
-
-def _fitted_half(labels: F64) -> tuple[Bool, F64]:
-    """Return a mask of half of the rows, and their centered labels. The other rows test a fit, and get 0."""
-    is_fitted = (np.random.default_rng(0).random(len(labels)) < 0.5) & ~np.isnan(labels)
-    mean = labels[is_fitted].sum() / max(is_fitted.sum(), 1)
-    return is_fitted, np.where(is_fitted, labels - mean, 0)
+    best, is_fitted = scaled[:, np.argsort(-np.abs(labels @ scaled))[:16]], labels != 0
+    return best[:, 0], best @ np.linalg.lstsq(best[is_fitted], labels[is_fitted], rcond=None)[0]
 
 
 def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -10,18 +11,12 @@ import numpy as np
 
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
-from trilith.job.data_notes.label_leakage import (
-    Leak,
-    find_leak,
-    find_list_leak,
-    find_vector_leak,
-    sorted_codes,
-)
+from trilith.job.data_notes import label_leakage as leakage
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
-from trilith.model.features import Numeric, ValueFeature
+from trilith.model.features import Categorical, MultiValued, Numeric, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.features.vector import Vector
@@ -38,8 +33,8 @@ if TYPE_CHECKING:
     from trilith.model.columns.numbers import NumericColumn
     from trilith.model.features import Feature
 
-# Fewer examples are inconclusive.
-_LEAST_EXAMPLES = 500
+# Fewer examples are inconclusive. Lists have a lower limit, because `trilith init` has no other test for them.
+_LEAST_VALUES, _LEAST_LISTS = 500, 60
 
 
 def check_label_leaks(preview: DataPreview) -> Iterator[str]:
@@ -49,7 +44,7 @@ def check_label_leaks(preview: DataPreview) -> Iterator[str]:
     for feature in spec.features.features:
         for column in feature.columns:
             for raw in computed.get(column, (column,)):
-                label = next((name for name in reported if _contains_label(raw, name)), None)
+                label = next((own for own in reported if f"{own}.".startswith(f"{raw}.")), None)
                 if label is not None:
                     by_way = f"{column}, computed from {raw}" if column in computed else raw
                     yield (
@@ -62,32 +57,42 @@ def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator
     """Yield each column that gives away a label, and the warning about it."""
     rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
     rows.encodings = spec.encodings
-    if rows.size < _LEAST_EXAMPLES or isinstance(spec.label, EventWeights):
+    if rows.size < _LEAST_LISTS or isinstance(spec.label, EventWeights):
         return
     labels = spec.label.extract(rows).astype(np.float64).reshape(rows.size, -1)
     labels[list(rows.rejections)] = np.nan
     unchecked = {*rows.names} - {*_label_columns(spec)}
-    for feature in spec.features.features:
-        for column in unchecked.intersection(feature.columns[:1]):
-            leaks = (_find_feature_leak(feature, rows, own) for own in labels.T)
+    for feature in (f for f in spec.features.features if f.has_many or rows.size >= _LEAST_VALUES):
+        weights = feature.weights if isinstance(feature, MultiValued) else None
+        for column in (name for name in (*feature.columns[:1], weights) if name in unchecked):
+            leaks = (_find_feature_leak(spec, feature, column, rows, own) for own in labels.T)
             if leak := next(filter(None, leaks), None):
-                unchecked.remove(column)
+                unchecked -= {column, weights}
                 yield column, leak.warning(column)
 
 
-def _find_feature_leak(feature: Feature, rows: InputRows, labels: F64) -> Leak | None:
+def _find_feature_leak(
+    spec: ExampleSpec, feature: Feature, column: str, rows: InputRows, labels: F64
+) -> leakage.Leak | None:
     if isinstance(feature, Vector):
-        return find_vector_leak(np.nan_to_num(feature.extract(rows)).astype(np.float64), labels)
+        vectors = np.nan_to_num(feature.extract(rows)).astype(np.float64)
+        return leakage.find_summary_leak(partial(leakage.summarize_vectors, vectors), labels)
     if feature.reads == "number":
-        values = read_numbers(feature, feature.columns[0], rows).values
-        return find_leak(values, labels, is_number=True)
+        return leakage.find_leak(read_numbers(feature, column, rows).values, labels, is_number=True)
     if not isinstance(feature, ValueFeature):
         return None
     ids = feature.extract(rows, {})
     values = np.where(is_missing(ids.fids), np.nan, ids.fids.astype(np.uint32))
-    if feature.has_many:
-        return find_list_leak(sorted_codes(values), ids.lengths, labels)
-    return find_leak(values, labels, is_number=False)
+    if not isinstance(feature, MultiValued):
+        return leakage.find_leak(values, labels, is_number=False)
+    weights = [np.ones(len(values))]
+    if column == feature.weights:
+        weights.append(np.asarray(ids.weights, np.float64))
+    item = next((f for f in spec.features.features if f.name == feature.target), None)
+    if isinstance(item, Categorical) and item.column in rows:  # a history may include the click
+        weights.append(1.0 * (ids.fids == item.extract(rows, {}).fids.repeat(ids.lengths)))
+    summarize = partial(leakage.summarize_lists, leakage.sorted_codes(values), ids.lengths, weights)
+    return leakage.find_summary_leak(summarize, labels)
 
 
 def read_numbers(feature: Feature, column: str, rows: InputRows) -> NumericColumn:
@@ -162,7 +167,3 @@ def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
             if name and name not in explode.lists:
                 found.setdefault(name, "the source of the label")
     return found
-
-
-def _contains_label(column: str, label: str) -> bool:
-    return label == column or label.startswith(f"{column}.")

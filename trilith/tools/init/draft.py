@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.base.formatting import limit_reasons
 from trilith.job.recipe.intercept import intercept_feature
-from trilith.model.loss import LOSSES
+from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, ColumnProfile, word_set
 from trilith.tools.init.drafter import Draft, Drafter, ExcludedColumn, Options
@@ -139,8 +139,8 @@ def draft_job(path: str, options: Options) -> Draft:
 
 def add_pair_counts(draft: Draft) -> Draft:
     """Add pair counts to a draft whose features are final, if its model supports them."""
-    loss = draft.sections.get("label", {}).get("loss", "logistic")
-    if draft.label is None or not LOSSES[loss].stacked_labels or "bandit" in draft.sections:
+    loss = LOSSES.get(draft.sections.get("label", {}).get("loss"), LOGISTIC)
+    if draft.label is None or not loss.stacked_labels or "bandit" in draft.sections:
         return draft
     if "weight" in draft.sections:  # such rows are often aggregates, which pair counts cannot use
         return draft
@@ -291,6 +291,8 @@ class _LabelDrafter(Drafter):
             excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
+        if self._sample.source["format"] == "libsvm":  # its lists have every index as an ID
+            blanks |= self._dropped | {entry.column for entry in self._excluded if entry.is_leak}
         self._set_missing(blanks)
         clocks = [] if time is None else time_of_week_features(time, label.target)
         features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
@@ -335,7 +337,7 @@ class _LabelDrafter(Drafter):
             self._sections["statistics"] = "auto"
             self._reasons["statistics"] = "recent views and clicks help to rank a slate"
             kind, reason = "deepfm", "hidden layers combine statistics"
-        elif LOSSES[(self._label.section or {}).get("loss", "logistic")].of_numbers:
+        elif LOSSES.get((self._label.section or {}).get("loss", ""), LOGISTIC).of_numbers:
             kind, reason = "fm", "with pair counts, it learns curves and interactions in one pass"
         elif dense and is_large:
             kind, reason = "deepfm", "hidden layers combine numeric features"

@@ -210,7 +210,7 @@ class Drafter:
         if any(own.numbers is not None and "NA" in own.values for own in self._columns.values()):
             markers = markers | {"NA"}
         self._sections["missing"] = [*sorted(markers), *USUAL]
-        self._reasons["missing"] = f"numeric columns use {', '.join(sorted(markers))}"
+        self._reasons["missing"] = f"features ignore {', '.join(sorted(markers))}"
 
     def _set_max_unusable(self, share: float, what: str) -> None:
         if share > 0.01:

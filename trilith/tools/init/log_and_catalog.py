@@ -118,7 +118,8 @@ def without_catalog(draft: Draft) -> Draft:
     if "stages" not in draft.sections:
         return draft
     features = [feature for feature in draft.features if "attribute_of" not in feature.entry]
-    return replace(draft, features=features, sections=draft.sections | {"stages": {}, "serve": {}})
+    lacks = {"stages": {}, "serve": {}, "model": draft.sections["model"] | {"catalog_only": False}}
+    return replace(draft, features=features, sections=draft.sections | lacks)
 
 
 def _combine(log: Draft, catalog: Draft) -> Draft:

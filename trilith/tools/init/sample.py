@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk, RejectedRecord
 
     # Yields the chunks of one file, starting at the given record offset.
     Read = Callable[[int], Iterator[EventChunk]]
@@ -80,6 +80,7 @@ class Sample:
     file_of: I64
     is_complete: bool
     notes: Sequence[str] = ()
+    rejected: Sequence[RejectedRecord] = ()
     pattern: str | None = None
 
     @cached_property
@@ -115,6 +116,8 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
         reads = [partial(lines.read, file) for file in chosen]
         sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
         names = lines.choose_columns(sample.records["line"])
+        if not sample.is_complete and {"ids", "entries", "log_entries"}.isdisjoint(names):
+            notes.append("the job ignores fields that the sample lacks; add any to its features")
     if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
         shown = ", ".join(name or "(unnamed)" for name in unusable)
         notes.append(f"columns without a unique name are left out: {shown}")
@@ -197,11 +200,10 @@ def _read_sample(
                 chunks.extend((number, chunk) for chunk in _read_spans(read, nearby))
         except SourceError as error:
             failures[number] = error
-    rejected = Counter(record.reason for _, chunk in chunks for record in chunk.rejected)
-    notes = [
-        *map(str, failures.values()),
-        *(f"{count:,} sampled records are invalid: {why}" for why, count in rejected.items()),
-    ]
+    rejected = [record for _, chunk in chunks for record in chunk.rejected]
+    notes = [*map(str, failures.values())]
+    for reason, count in Counter(record.reason for record in rejected).items():
+        notes.append(f"{count:,} sampled records are invalid: {reason}")
     chunks = [pair for pair in chunks if pair[1].columns.num_rows]
     if not chunks:
         if failures:
@@ -209,7 +211,7 @@ def _read_sample(
         raise InitError("; ".join(["the data has no valid records", *notes]))
     file_of = np.concatenate([np.full(chunk.columns.num_rows, at) for at, chunk in chunks])
     records = concat_batches([chunk.columns for _, chunk in chunks])
-    return Sample(source, records, file_of, is_complete, notes)
+    return Sample(source, records, file_of, is_complete, notes, rejected)
 
 
 def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventChunk]:
@@ -218,7 +220,9 @@ def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventC
     try:
         for chunk in stream:
             is_inside = edges.searchsorted(chunk.offsets, "right") % 2 == 1
-            yield replace(chunk, columns=filter_rows(decode_columns(chunk.columns), is_inside))
+            invalid = [own for own in chunk.rejected if edges.searchsorted(own.offset, "right") % 2]
+            columns = filter_rows(decode_columns(chunk.columns), is_inside)
+            yield replace(chunk, columns=columns, rejected=invalid)
             if chunk.span.end >= edges[-1]:
                 return
     finally:

@@ -43,6 +43,8 @@ _RATINGS = ("user_id", "item_id", "rating", "timestamp")
 _NAME = re.compile(f"(?i)({'|'.join(ID_WORDS | ITEM_WORDS)}|name|title|url){{1,3}}")
 _DIGITS = re.compile(r"(?i)[\da-f]{8}[\da-f-]*|\d+")  # the part that varies among IDs or times
 # A label, a weight and a tag, and then features after a bar, with or without a namespace.
+# Variants of libsvm lines have named features, commas, several labels or a weighted label.
+_CELLS = re.compile(r"(?m)^(?=.*:\d*\.)[-+\d.]+(:[\d.]+|(,\d+)*)([ \t,])(\w+:[-\d.e]+(\3|\r?$)){3}")
 _VW = re.compile(r"(?m)^(-?\d[\d.:]* )+('\S+ ?|\w+(?=\|.* \w+:))?\|(\w\S* +[^\s|]| \S+ [^|\n]+$)")
 Inferred = tuple[dict[str, Any], list[str], list[str]]
 
@@ -69,10 +71,11 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
         return {"format": "jsonl"}, list(JsonLinesReader().columns(file)), []
-    if not (kind or delimiter) and len(_VW.findall(text)) > text.count("\n") / 2:
+    unreadable = max(len(pattern.findall(text)) for pattern in (_VW, _CELLS))
+    if not (kind or delimiter) and unreadable > text.count("\n") / 2:
         raise InitError(
-            "Trilith does not read Vowpal Wabbit's format; convert the file to JSON lines, with a "
-            "member for the label and for each namespace. If it is delimited text, give --delimiter"
+            "Trilith does not read Vowpal Wabbit's format, or libsvm lines other than `1 3:0.5 7:2`; convert the "
+            "file to JSON lines, with a member for the label and each feature. If it is delimited text, give --delimiter"
         )
     delimiter = delimiter or ("\t" if kind == "tsv" else _infer_delimiter(text))
     settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}

@@ -23,7 +23,9 @@ from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import equal_run_bounds
 from trilith.model.features.vector import Vector
 from trilith.tools.init.errors import InitError
+from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.metrics.verdict import assess_job_quality
+from trilith.worker.settings import TrainSection
 from trilith.worker.stream.preparation import prepare_batches
 
 if TYPE_CHECKING:
@@ -49,7 +51,7 @@ class Trial(NamedTuple):
     notes: list[str]
 
 
-def try_draft(draft: Draft, job: LoadedJob, clock: Clock) -> Trial:
+def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -> Trial:
     """Run a draft's job on its sample. Raises InitError or UnusableDataError if the job rejects its records."""
     sample, is_sorted = draft.sample, "order_by" in draft.sections["source"]
     source = job.settings.source
@@ -57,13 +59,19 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock) -> Trial:
         job = job.with_source(source.model_copy(update={"order_by": None}))  # it loads all records
     plan = resolve_plan(job)
     features, explode = plan.examples.features, plan.examples.explode
-    width = features.layout.values_per_example
-    most = min(_MOST_EXAMPLES, _MOST_VALUES // width)
+    most = min(_MOST_EXAMPLES, _MOST_VALUES // features.layout.values_per_example)
     if explode is not None:
         most = int(most / max(explode.sizes(sample.records).mean(), 1)) + 1
-    spread = sample.records[:: -(-len(sample.records) // most)]
+    records, labels = sample.records, draft.label.target if draft.label else None
+    records = records if labels is None else records.filter(pa.array(~np.isnan(labels)))
+    spread = records.take(np.sort(np.random.default_rng(0).permutation(len(records))[:most]))
     examples = spread if explode is None else explode.explode(spread).columns
-    notes = [*plan.warnings, *_check_features(features, examples)]
+    # A draft lifts its limit for missing labels or times, which does not excuse other invalid records.
+    limit = None if keep_going else TrainSection().max_unusable
+    lines = UsabilityMonitor(limit)
+    lines.record(len(sample.records) + len(sample.rejected), sample.rejected)
+    lines.check(has_ended=True)
+    notes = [*plan.warnings, *_check_features(features, examples, limit or 1)]
     # Records that are not sorted yet would be rejected as too far ahead.
     unlimited = replace(plan, train=replace(plan.train, max_jump_s=None))
     first = None if sample.is_complete else len(sample.records)
@@ -72,10 +80,7 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock) -> Trial:
         raise facts.rejection
     notes += merge_warnings([*check_values(plan.examples, [examples])], facts.notes)
     notes = [_with_flag(note) for note in notes if not (is_sorted and "source.order_by" in note)]
-    if any(feature.entry["kind"] == "text" for feature in draft.features):
-        trial = Trial("the job was not trained, because its text encoder needs a download", [])
-    else:
-        trial = _train_and_score(unlimited, _in_training_order(plan, sample.records)[:most], clock)
+    trial = _train_and_score(unlimited, _in_training_order(plan, records)[:most], clock)
     return Trial(trial.summary, merge_warnings(draft.notes, [*notes, *trial.notes]))
 
 
@@ -85,13 +90,11 @@ def _with_flag(note: str) -> str:
     return note.replace("leave it out", flag) if is_leak else note
 
 
-def _check_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator[str]:
-    """Yield a warning about the features whose IDs do not recur. Raises InitError for mostly rejected ones."""
-    rejected, unique = {}, []
-    for feature in spec.input_features:
+def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -> Iterator[str]:
+    """Yield warnings about invalid values and IDs that do not recur. Raises InitError if too many are invalid."""
+    reasons, invalid, unique = {}, set[int](), []
+    for feature in (own for own in spec.input_features if own.columns):
         rows = InputRows(examples, np.zeros(len(examples), np.int64), spec.missing)
-        if not (feature.columns and all(column in rows for column in feature.columns)):
-            continue
         flag = f"--drop {shlex.quote(feature.columns[0])}"
         if isinstance(feature, FidFeature):
             fids = feature.extract(rows, {}).fids
@@ -100,13 +103,17 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator[str
                 unique.append(flag)
         elif isinstance(feature, Numeric | Vector):
             feature.extract(rows)
-        if 2 * len(rows.rejections) > rows.size:
-            rejected[flag] = next(iter(rows.rejections.values())).reason
-    if rejected:
-        raise InitError(
-            f"the job would reject most records: {'; '.join(rejected.values())}. "
-            f"Give --kind COLUMN=KIND, or {' '.join(rejected)}"
+        if len(rows.rejections) > 0.001 * rows.size:
+            reasons[flag] = next(iter(rows.rejections.values())).reason
+            invalid.update(rows.rejections)
+    if len(invalid) > 0.01 * len(examples):
+        problem = (
+            f"the job would reject {len(invalid) / len(examples):.0%} of the records: "
+            f"{'; '.join([*reasons.values()][:3])}. Give --kind COLUMN=KIND, or {' '.join(reasons)}"
         )
+        if len(invalid) > min(len(examples) / 2, max(limit * len(examples), 9)):
+            raise InitError(problem)
+        yield problem
     if unique:
         yield (
             f"some features hardly ever repeat a value in {len(examples):,} sampled examples, so they "
@@ -122,15 +129,14 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
         if features.slate_columns:
             keys = np.unique(features.slate_keys(records), return_inverse=True)[1]
         keys = np.random.default_rng(plan.train.seed).permutation(len(records))[keys]
-    times = np.zeros_like(keys)
-    if isinstance(time, EventTimeSpec):
-        rows = InputRows(records, times, features.missing)
-        times = time.extract(rows)
-        return records.take(np.setdiff1d(np.lexsort((keys, times)), [*rows.rejections], True))
-    return records.take(np.lexsort((keys, times)))
+    rows = InputRows(records, np.zeros_like(keys), features.missing)
+    times = time.extract(rows) if isinstance(time, EventTimeSpec) else rows.event_ts_us
+    return records.take(np.setdiff1d(np.lexsort((keys, times)), [*rows.rejections], True))
 
 
 def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial:
+    if not len(records):
+        raise InitError("no sampled record has both a label and a time; give --time none")
     table, has_labels = pa.Table.from_batches([records]), plan.train.metrics.has_labels
     trained = round(_TRAINED_SHARE * len(table)) if has_labels else len(table)
     # A part of the sample may have more than its share of the invalid records.
@@ -166,7 +172,7 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
             weights = np.ones(batch.size) if batch.weights is None else batch.weights
             parts.append(np.array([batch.labels, scores, weights], np.float64))
     labels, scores, weights = np.hstack(parts)
-    if len(labels) < _FEWEST_EXAMPLES:
+    if np.count_nonzero(weights) < _FEWEST_EXAMPLES:
         return Trial("too few remain for a test", [])
     both = np.array([scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)])
     name, losses = "mean squared error", (both - labels) ** 2
