@@ -62,8 +62,9 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     most = min(_MOST_EXAMPLES, _MOST_VALUES // features.layout.values_per_example)
     if explode is not None:
         most = int(most / max(explode.sizes(sample.records).mean(), 1)) + 1
-    records, labels = sample.records, draft.label.target if draft.label else None
-    records = records if labels is None else records.filter(pa.array(~np.isnan(labels)))
+    records = sample.records
+    if draft.label is not None and draft.label.target is not None:
+        records = records.filter(pa.array(~np.isnan(draft.label.target)))
     spread = records.take(np.sort(np.random.default_rng(0).permutation(len(records))[:most]))
     examples = spread if explode is None else explode.explode(spread).columns
     # A draft lifts its limit for missing labels or times, which does not excuse other invalid records.
@@ -111,6 +112,7 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
             f"the job would reject {len(invalid) / len(examples):.0%} of the records: "
             f"{'; '.join([*reasons.values()][:3])}. Give --kind COLUMN=KIND, or {' '.join(reasons)}"
         )
+        # Like training, tolerate fewer than ten invalid records, unless they are the majority.
         if len(invalid) > min(len(examples) / 2, max(limit * len(examples), 9)):
             raise InitError(problem)
         yield problem
@@ -131,7 +133,8 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
         keys = np.random.default_rng(plan.train.seed).permutation(len(records))[keys]
     rows = InputRows(records, np.zeros_like(keys), features.missing)
     times = time.extract(rows) if isinstance(time, EventTimeSpec) else rows.event_ts_us
-    return records.take(np.setdiff1d(np.lexsort((keys, times)), [*rows.rejections], True))
+    order = np.lexsort((keys, times))
+    return records.take(order[~np.isin(order, [*rows.rejections])])
 
 
 def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial:
