@@ -85,9 +85,9 @@ def resolve_plan(
         from trilith.job.opening.stages import open_staged_source
 
         if not is_unsorted:
-            return open_staged_source(job, columns, follow=follow, events_at=events_at)
+            return open_staged_source(job, columns, follow=follow, events_at=events_at, warns=False)
         files = settings.source.model_copy(update={"order_by": None, "follow": False})  # type: ignore[union-attr]
-        return open_staged_source(job.with_source(files), columns, follow=False)
+        return open_staged_source(job.with_source(files), columns, follow=False, warns=False)
 
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)

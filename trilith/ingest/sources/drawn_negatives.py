@@ -82,13 +82,18 @@ class NegativeSampler(WrappedSource):
     """A source wrapper that adds sampled negatives after each record."""
 
     def __init__(
-        self, source: Source, spec: DrawSection, updates: UpdateRule | None = None
+        self,
+        source: Source,
+        spec: DrawSection,
+        updates: UpdateRule | None = None,
+        *,
+        warns: bool = True,
     ) -> None:
         super().__init__(source)
         self._updates = updates
         self._spec = spec
         self._record_offsets = 1 + spec.per_record
-        self._has_warned = False
+        self._warns = warns
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         return self._sample_chunks(partition, 0, self._source.preview(partition))
@@ -122,8 +127,8 @@ class NegativeSampler(WrappedSource):
         salt = np.uint64(xxh3_64_intdigest(partition.encode()))
         for chunk in chunks:
             pool.add(chunk)
-            if pool.has_unmarked_update and not self._has_warned:
-                self._has_warned = True
+            if pool.has_unmarked_update and self._warns:
+                self._warns = False
                 logger.warning(_UNMARKED, partition)
             if chunk.span.end * self._record_offsets > begin or chunk.span.begin == chunk.span.end:
                 yield self._with_negatives(chunk, begin, pool, salt)

@@ -49,12 +49,15 @@ def open_staged_source(
     follow: bool,
     events_at: str | None = None,
     shuffle: ShuffleRule | None = None,
+    warns: bool = True,
 ) -> Source:
-    """Open a job's source. If the job has historical data (stages.history), that data is read first."""
+    """Open a job's source. If the job has historical data (stages.history), that data is read first.
+
+    warns: False for a sample, whose warnings about catalog updates training would repeat.
+    """
     section = job.settings.stages
-    open_live = partial(
-        _open_with_negatives, job, also=also, follow=follow, events_at=events_at, shuffle=shuffle
-    )
+    open_stage = partial(_open_with_negatives, events_at=events_at, warns=warns)
+    open_live = partial(open_stage, job, also=also, follow=follow, shuffle=shuffle)
     if section is None:
         return open_live(columns)
     event_time = check_stages(job)
@@ -65,7 +68,7 @@ def open_staged_source(
     past = job.with_source(section.history, _HISTORY)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
-        open_events = partial(_open_with_negatives, past, wanted, also, events_at=events_at)
+        open_events = partial(open_stage, past, wanted, also)
         listed = section.history if section.catalog else section.items
         if listed is None or until_us is None:
             return open_events()
@@ -159,7 +162,7 @@ def _parse_stage_time_us(job: LoadedJob, name: str) -> int | None:
 
 
 def _open_with_negatives(
-    job: LoadedJob, columns: Sequence[str], also: Sequence[str], **options: Any
+    job: LoadedJob, columns: Sequence[str], also: Sequence[str], *, warns: bool, **options: Any
 ) -> Source:
     """Open a job's source, adding generated negatives if configured. `options` go to open_source()."""
     draw = job.settings.drawn_negatives
@@ -172,4 +175,4 @@ def _open_with_negatives(
     others = {name for owner in rule.owners for name in owner.others} if rule else set()
     also = (MARK, CLEARED, *sorted(others - {*wanted, LABEL})) if rule else ()
     source = open_source(job, list(wanted), also=also, **options)
-    return NegativeSampler(source, draw, rule)
+    return NegativeSampler(source, draw, rule, warns=warns)
