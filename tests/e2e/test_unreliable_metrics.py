@@ -41,11 +41,13 @@ def test_duplicate_export_of_a_log_is_reported(tmp_path, sections):
     assert "remove the copies" in verdict_of(plan_of(tmp_path, **sections))
 
 
-def test_a_log_that_is_sorted_by_label_within_each_day_is_reported(tmp_path):
+def test_a_log_that_is_sorted_by_label_within_each_day_is_shuffled_or_reported(tmp_path):
     log = clicks(900)
     log = log.set_column(2, "ts", pa.array(1_700_000_000 + np.arange(900) // 300 * 86_400))
     log = log.sort_by([("ts", "ascending"), ("click", "descending")])
-    assert "shuffle" in verdict_of(plan_of(tmp_path, log, **LABEL))
+    assert verdict_of(plan_of(tmp_path, log, **LABEL)).startswith("No clear gain")
+    in_order = {"format": "parquet", "path": "*.parquet", "shuffle": False}
+    assert "shuffle" in verdict_of(plan_of(tmp_path, source=in_order, **LABEL))
 
 
 def test_a_bandit_may_repeat_its_choices_for_returning_visitors():

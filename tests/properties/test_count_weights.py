@@ -265,6 +265,7 @@ def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, mon
     _, log = aggregated((5, 40))
     pq.write_table(daily(log, 0), tmp_path / "log.parquet")
     keys = job_keys(tmp_path, train={"batch_size": 16}, event_time={"column": "at", "unit": "s"})
+    keys["source"]["shuffle"] = False  # the skipped offsets below are rows of the file
     plan = resolve_plan(job_from_keys(keys, tmp_path))
     [name] = plan.source.partitions()
     monkeypatch.setattr(opening, "_reread_span", read := Mock(wraps=opening._reread_span))
@@ -292,6 +293,7 @@ def test_worker_that_takes_turns_forgets_the_blocks_that_others_end(tmp_path, mo
     monkeypatch.setattr(repeats, "_RECENT_BATCHES", 2)
     pq.write_table(daily(aggregated((5, 100))[1], 0), tmp_path / "log.parquet")
     keys = job_keys(tmp_path, event_time={"column": "at", "unit": "s"}, train={"batch_size": 4})
+    keys["source"]["shuffle"] = False  # blocks this small show counts only in the file's order
     plan, made, apply_to = (
         resolve_plan(job_from_keys(keys, tmp_path)),
         [],
