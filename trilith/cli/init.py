@@ -293,6 +293,8 @@ def init(
                 summary, notes = try_draft(tried, job, SystemClock(), keep_going=keep_going)
             without = "without text features, " if len(plain) < len(base.features) else ""
             draft = replace(draft, reasons=draft.reasons | {"trial": without + summary})
+        elif not draft.is_catalog:
+            notes.append("the job was not tried, because its text encoder needs a download")
         write_output(output, text)
     store = job_text.store_path(name)
     if (output.parent / store).exists():

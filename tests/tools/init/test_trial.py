@@ -160,3 +160,9 @@ def test_libsvm_index_that_is_left_out_is_in_no_list(options):
 def test_speed_of_a_wide_job_is_reported(monkeypatch):
     monkeypatch.setattr("trilith.tools.init.trial._WIDE", 1)
     assert any("examples per second" in note for note in init({})["notes"])
+
+
+def test_a_job_without_a_trial_says_so():
+    report = init({"title": [f"ad {ad}" for ad in ADS]}, "--kind=title=text", "--drop=ad_id")
+    assert "trial" not in report["reasons"]
+    assert any("was not tried" in note for note in report["notes"])
