@@ -33,8 +33,9 @@ from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.models import torch_export, torch_onnx
-from trilith.model.models.torch_onnx import Runtime
+from trilith.model.pytorch import export as torch_export
+from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch.runtimes import Runtime
 from trilith.tools.backtest.run import backtest_plan
 
 pytestmark = [
@@ -258,7 +259,7 @@ def test_long_histories_are_scored_in_chunks(tmp_path, monkeypatch):
     inputs, _ = predictor.inputs(batch, LookupBuilder(predictor.spec.tables))
     model = predictor.make_model()
     whole = model.forward(inputs)
-    monkeypatch.setattr("trilith.model.models.torch_model._MOST_PAIRS", 5 * BEFORE["last"] ** 2)
+    monkeypatch.setattr("trilith.model.pytorch.model._MOST_PAIRS", 5 * BEFORE["last"] ** 2)
     np.testing.assert_allclose(model.forward(inputs), whole, atol=1e-5)
     assert model.core._module.sizes[-4:] == [12, 5, 5, 2]
 

@@ -29,8 +29,8 @@ from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.model.models import torch_onnx
-from trilith.model.models.torch_onnx import Runtime
+from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch.runtimes import Runtime
 from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
 

@@ -13,7 +13,7 @@ from tests.seeds import seed_of
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.spec_builder import build_spec
-from trilith.model.models.torch_trace import Trace
+from trilith.model.pytorch.changes.trace import Trace
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames

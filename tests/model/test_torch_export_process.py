@@ -11,13 +11,15 @@ import pytest
 from tests.processes import wait_until_gone
 from trilith.model.errors import ModelError
 from trilith.model.features import FeatureLayout
-from trilith.model.models import torch_export, torch_fingerprint, torch_onnx
-from trilith.model.models.torch_module import ModuleSpec
+from trilith.model.pytorch import export as torch_export
+from trilith.model.pytorch import fingerprint as torch_fingerprint
+from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch.module import ModuleSpec
 
 pytestmark = pytest.mark.system
 # The exporter runs the code in __reduce__ when it loads the spec, and then outlasts the wait of the test.
 KILLED_SERVER = """
-from trilith.model.models.torch_onnx import onnx_graph
+from trilith.model.pytorch.runtimes import onnx_graph
 
 class Spec:
     def __reduce__(self):

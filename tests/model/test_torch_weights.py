@@ -14,7 +14,9 @@ from tests.model.references import example_batch, random_inputs
 from tests.more import extra_cases
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.models import torch_export, torch_module, torch_weights
+from trilith.model.pytorch import export as torch_export
+from trilith.model.pytorch import module as torch_module
+from trilith.model.pytorch import weights as torch_weights
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 nn = torch.nn
@@ -230,7 +232,7 @@ class Attends(nn.Module):
 @pytest.mark.parametrize("how", ["layer", "function", "product"])
 @pytest.mark.parametrize(("queries", "chunks"), [(1, [9]), (100, [4, 4, 2])])
 def test_only_self_attention_makes_several_passes(tmp_path, monkeypatch, how, queries, chunks):
-    monkeypatch.setattr("trilith.model.models.torch_model._MOST_PAIRS", 4 * 100**2)
+    monkeypatch.setattr("trilith.model.pytorch.model._MOST_PAIRS", 4 * 100**2)
     keys = {"kind": "torch", "module": f"{__name__}:Attends", "dim": 4, "served_by": "torch"}
     keys["arguments"] = {"how": how, "queries": queries}
     features = [ITEM, {"name": "seen", "kind": "sequence", "of": "item", "last": 100}]

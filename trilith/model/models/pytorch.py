@@ -1,4 +1,4 @@
-"""The job-file options of a PyTorch module, which model.models.torch_model runs."""
+"""The job-file options of a PyTorch module, which model.pytorch.model runs."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ class PyTorchModel(ModelOptions):
         return replace(self, folder=str(folder), seed=seed)
 
     def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
-        from trilith.model.models.torch_loss import loss_arguments, warn_once
-        from trilith.model.models.torch_module import import_class
+        from trilith.model.pytorch.loss import loss_arguments, warn_once
+        from trilith.model.pytorch.module import import_class
 
         if stored or self.raw_logits is not None:
             return self.raw_logits is not False
@@ -101,9 +101,9 @@ class PyTorchModel(ModelOptions):
         return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
-        from trilith.model.models.torch_loss import warn_once
-        from trilith.model.models.torch_model import ModuleModel, RunOptions
-        from trilith.model.models.torch_module import ModuleSpec
+        from trilith.model.pytorch.loss import warn_once
+        from trilith.model.pytorch.model import ModuleModel, RunOptions
+        from trilith.model.pytorch.module import ModuleSpec
 
         arguments, labels = json.dumps(self.arguments or {}), max(len(heads), 1)
         spec = ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)

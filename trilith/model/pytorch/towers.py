@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.model.features import Cross
 from trilith.model.features.history import History
-from trilith.model.models.torch_arrays import InputArrays
-from trilith.model.models.torch_checks import are_close
-from trilith.model.models.torch_context import ContextInputs
-from trilith.model.models.torch_loss import warn_once
-from trilith.model.models.torch_module import import_torch
+from trilith.model.pytorch.arrays import InputArrays
+from trilith.model.pytorch.checks import are_close
+from trilith.model.pytorch.context import ContextInputs
+from trilith.model.pytorch.loss import warn_once
+from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.model.features import FeatureSpec
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 _QUERY, _ITEM = "query_vectors", "item_vectors"
 _ADVICE = {

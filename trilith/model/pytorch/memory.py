@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.errors import ModelOptionsError
-from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
-from trilith.model.models.torch_module import import_torch, intercept_calls, seeded_rng
-from trilith.model.models.torch_weights import has_compiled_code
+from trilith.model.pytorch.loss import ModuleLoss, Targets, warn_once
+from trilith.model.pytorch.module import import_torch, intercept_calls, seeded_rng
+from trilith.model.pytorch.weights import has_compiled_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 
 def estimate_activation_bytes(spec: ModuleSpec, examples: int) -> float:

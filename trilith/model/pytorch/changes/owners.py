@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.models.torch_module import import_torch
-from trilith.model.models.torch_trace import tensors_in
+from trilith.model.pytorch.changes.trace import tensors_in
+from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.model.models.torch_trace import Trace
+    from trilith.model.pytorch.changes.trace import Trace
 
 _MOVES = re.compile(
     r"cat|stack|index(_select|_put)?|gather|embedding|masked_select|repeat|flip|roll|clone|copy"

@@ -20,8 +20,8 @@ from trilith.base.collector import exclude_imports_from_collections
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
-from trilith.model.models.torch_context import ContextInputs, Sharing
-from trilith.model.models.torch_inputs import ModuleInputs, ModuleShapes
+from trilith.model.pytorch.context import ContextInputs, Sharing
+from trilith.model.pytorch.inputs import ModuleInputs, ModuleShapes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -91,7 +91,7 @@ class ModuleSpec:
     """The settings needed to create the same PyTorch module in any process.
 
     Tensors are passed as a flat list: the concatenated embeddings, linear, dense inputs, then each history's
-    embeddings and lengths, and last the weights of sequences. The fields with defaults come from torch_checks.
+    embeddings and lengths, and last the weights of sequences. The fields with defaults come from model.pytorch.checks.
 
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.

@@ -18,14 +18,14 @@ from trilith.base.system import exit_with_parent, lower_priority
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra, onnx_session
 from trilith.model.graph import OPSET
-from trilith.model.models.torch_fingerprint import TRACED_EXAMPLES, graph_key
-from trilith.model.models.torch_module import import_torch, persistent_buffers
+from trilith.model.pytorch.fingerprint import TRACED_EXAMPLES, graph_key
+from trilith.model.pytorch.module import import_torch, persistent_buffers
 from trilith.ps.store.graphs import EXPORT_DEADLINE_S
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 # Requests come first, but the export still gets a quarter of a busy core.
 _NICENESS = 5

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_128
 
-from trilith.model.models.torch_module import import_torch, intercept_calls, persistent_buffers
+from trilith.model.pytorch.module import import_torch, intercept_calls, persistent_buffers
 
 if TYPE_CHECKING:
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 TRACED_EXAMPLES = 7
 
@@ -35,7 +35,7 @@ def _hash_module(spec: ModuleSpec) -> str:
         with suppress(PackageNotFoundError):  # the export reports it
             digest.update(version(library).encode())
     # The source also covers branches that run only in an export.
-    files = sorted(Path(__file__).parent.glob("torch_*.py"))
+    files = sorted(Path(__file__).parent.glob("*.py"))
     for layer in module.modules():
         with suppress(OSError, TypeError):  # a class may have no file
             files.append(Path(inspect.getfile(type(layer))))

@@ -15,24 +15,24 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.scratch import SavedForward
-from trilith.model.models.torch_arrays import InputArrays, examples_agree, history_rows
-from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_checks import validate_spec
-from trilith.model.models.torch_device import allowed_threads, current_placement
-from trilith.model.models.torch_export import Runtime, inputs_by_name
-from trilith.model.models.torch_inputs import ModuleInputs, ModuleItems
-from trilith.model.models.torch_loss import ModuleLoss, Targets, warn_once
-from trilith.model.models.torch_memory import estimate_activation_bytes, values_per_example
-from trilith.model.models.torch_module import (
+from trilith.model.pytorch.arrays import InputArrays, examples_agree, history_rows
+from trilith.model.pytorch.batch_norm import streaming_batch_norm
+from trilith.model.pytorch.checks import validate_spec
+from trilith.model.pytorch.device import allowed_threads, current_placement
+from trilith.model.pytorch.export import Runtime, inputs_by_name
+from trilith.model.pytorch.inputs import ModuleInputs, ModuleItems
+from trilith.model.pytorch.loss import ModuleLoss, Targets, warn_once
+from trilith.model.pytorch.memory import estimate_activation_bytes, values_per_example
+from trilith.model.pytorch.module import (
     ModuleSpec,
     import_torch,
     persistent_buffers,
     seeded_rng,
 )
-from trilith.model.models.torch_onnx import get_runtime, onnx_graph, start_runtime, store_graph
-from trilith.model.models.torch_towers import Tower, build_towers
-from trilith.model.models.torch_variables import ModuleVariables
-from trilith.model.models.torch_weights import ModuleWeights
+from trilith.model.pytorch.runtimes import get_runtime, onnx_graph, start_runtime, store_graph
+from trilith.model.pytorch.towers import Tower, build_towers
+from trilith.model.pytorch.variables import ModuleVariables
+from trilith.model.pytorch.weights import ModuleWeights
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.model import BUFFER
-from trilith.model.models.torch_owners import Owners
-from trilith.model.models.torch_trace import Trace
+from trilith.model.pytorch.changes.owners import Owners
+from trilith.model.pytorch.changes.trace import Trace
 from trilith.ps.store.module_change import ModuleChange, Move
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _DECLARE = "if that follows from the features, declare its inputs in the module'
 
 
 class _Version:
-    """The stored or the changed module, with random weights and the labels of their indexes (torch_owners)."""
+    """The stored or the changed module, with random weights and the labels of their indexes (model.pytorch.changes.owners)."""
 
     def __init__(self, trace: Trace, bits: Mapping[str, int], features: int, seed: int) -> None:
         self.trace, self.weights, rng = trace, {}, np.random.default_rng(seed)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.model.models.torch_inputs import ModuleInputs
+    from trilith.model.pytorch.inputs import ModuleInputs
 
 _BY_NAME = ("embeddings", "scalars", "vectors", "histories", "lengths", "weights")
 

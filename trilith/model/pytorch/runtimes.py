@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.system import has_memory_files, memory_file
 from trilith.model.errors import ModelError
-from trilith.model.models.torch_export import Runtime, export_in_subprocess, verify_graph
-from trilith.model.models.torch_fingerprint import graph_key
+from trilith.model.pytorch.export import Runtime, export_in_subprocess, verify_graph
+from trilith.model.pytorch.fingerprint import graph_key
 from trilith.ps.store.graphs import StoredGraphs
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from trilith.model.models.torch_loss import ModuleLoss, Targets
-from trilith.model.models.torch_module import ModuleSpec, import_torch, seeded_rng
+from trilith.model.pytorch.loss import ModuleLoss, Targets
+from trilith.model.pytorch.module import ModuleSpec, import_torch, seeded_rng
 
 # The batch has four slates, each with one positive example.
 _SLATES, _POSITIONS = np.divmod(np.arange(20), 5)

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.model import BUFFER
-from trilith.model.models.torch_inputs import ModuleItems
-from trilith.model.models.torch_loss import loss_arguments
-from trilith.model.models.torch_module import import_torch, persistent_buffers, seeded_rng
+from trilith.model.pytorch.inputs import ModuleItems
+from trilith.model.pytorch.loss import loss_arguments
+from trilith.model.pytorch.module import import_torch, persistent_buffers, seeded_rng
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 # The lengths of the traced examples' sequences. They are short, so that they fit after `last` changes.
 _LENGTHS = (3, 1, 2, 3, 2)

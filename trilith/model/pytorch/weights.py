@@ -16,7 +16,7 @@ from xxhash import xxh3_128_digest
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.arrays import as_kernel_input
-from trilith.model.models.torch_module import import_torch, intercept_calls
+from trilith.model.pytorch.module import import_torch, intercept_calls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

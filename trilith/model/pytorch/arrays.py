@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import FidColumn
     from trilith.model.features import FidField
     from trilith.model.features.candidates import Candidates
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 
 class InputArrays:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from trilith.model.models.torch_module import import_torch
+from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

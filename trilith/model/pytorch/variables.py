@@ -12,8 +12,8 @@ import numpy as np
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features import FidField
 from trilith.model.model import BUFFER, DenseShape
-from trilith.model.models.torch_changes import plan_change
-from trilith.model.models.torch_trace import Trace, record_trace
+from trilith.model.pytorch.changes.planner import plan_change
+from trilith.model.pytorch.changes.trace import Trace, record_trace
 from trilith.ps.features import renamed_features
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.store.description import describe_model
@@ -22,7 +22,7 @@ from trilith.ps.store.module_change import ModuleChange, Move
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import ModelDescription
 

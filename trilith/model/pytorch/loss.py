@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.model.models.torch_inputs import ModuleItems
-from trilith.model.models.torch_module import import_torch
+from trilith.model.pytorch.inputs import ModuleItems
+from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 logger = logging.getLogger(__name__)
 

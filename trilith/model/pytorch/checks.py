@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.errors import ModelOptionsError
-from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_context import ContextInputs, Sharing
-from trilith.model.models.torch_loss import ModuleLoss, Targets, loss_arguments
-from trilith.model.models.torch_module import (
+from trilith.model.pytorch.batch_norm import streaming_batch_norm
+from trilith.model.pytorch.context import ContextInputs, Sharing
+from trilith.model.pytorch.loss import ModuleLoss, Targets, loss_arguments
+from trilith.model.pytorch.module import (
     encodes_context,
     import_torch,
     persistent_buffers,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.models.torch_module import ModuleSpec
+    from trilith.model.pytorch.module import ModuleSpec
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,5 @@
+"""Run a user's PyTorch module as a model (docs/design/pytorch.md).
+
+`module` creates the module, `checks` tries it at startup, and `model` trains it. `export` and `runtimes` move it to
+ONNX Runtime, and `changes` carries its weights over an edit. Its job keys are in model.models.pytorch.
+"""
