@@ -25,6 +25,7 @@ class ShardSpec:
     recipe: The model recipe as JSON, which is also saved in checkpoints. Shards never read it.
     memory_bytes: The limit for all rows. evicts: Whether all tables evict at that limit (ps.table.budget).
     trace, revision, plan_change: Set for a PyTorch module; see ModelDescription.
+    definition: The job keys that define the model; see ModelDescription.
     """
 
     model: str
@@ -39,6 +40,7 @@ class ShardSpec:
     trace: bytes = field(default=b"", repr=False)
     revision: int = 0
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
+    definition: bytes = field(default=b"", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]

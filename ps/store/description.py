@@ -63,6 +63,8 @@ class ModelDescription:
     features: The model's features in order, then removed ones. None in stores that predate this field.
     recipe: The model recipe (job.model_recipe) as JSON. None in stores that predate this field.
     trace: The operations of a PyTorch module. revision: The number of edits to its code that moved weights.
+    definition: The job keys that define the model (job.recipe.definition), as compressed JSON. Empty in stores
+        that predate this field.
     plan_change: Compares a stored module with this one. Only a job's own description has it.
     """
 
@@ -73,6 +75,7 @@ class ModelDescription:
     recipe: str | None = None
     trace: bytes = field(default=b"", repr=False)
     revision: int = 0
+    definition: bytes = field(default=b"", repr=False)
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
 
     def __getstate__(self) -> list[Any]:
@@ -119,6 +122,7 @@ def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
         recipe=specs[0].recipe,
         trace=specs[0].trace,
         revision=specs[0].revision,
+        definition=specs[0].definition,
         plan_change=specs[0].plan_change,
     )
 

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 Skips = dict[str, tuple[tuple[int, int], ...]]
 
 # Early descriptions have only the seed, the tables and the dense variables. Readers ignore later fields.
-_FIELDS_BEFORE_FEATURES, _FIELDS_BEFORE_RECIPE, _FIELDS_BEFORE_TRACE = 3, 4, 5
+_FIELDS_BEFORE_FEATURES = 3
+_FIELDS_BEFORE_RECIPE = 4
+_FIELDS_BEFORE_TRACE = 5
+_FIELDS_BEFORE_DEFINITION = 7
 # Longer than any real chain, and small enough that a corrupt file cannot exhaust memory.
 _MOST_BLOCKS = 1 << 20
 
@@ -214,9 +217,19 @@ def _description_fields(description: ModelDescription) -> list[object]:
             ]
             for feature in description.features
         ],
-        *([] if description.recipe is None else [description.recipe]),
-        *([description.trace, description.revision] if description.trace else []),
+        *_later_description_fields(description),
     ]
+
+
+def _later_description_fields(description: ModelDescription) -> list[object]:
+    """Serialize the fields that follow the features, up to the last one that is set."""
+    if description.recipe is None:
+        return []
+    if description.definition:
+        return [description.recipe, description.trace, description.revision, description.definition]
+    if description.trace:
+        return [description.recipe, description.trace, description.revision]
+    return [description.recipe]
 
 
 def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
@@ -261,6 +274,7 @@ def _read_description(fields: FieldReader) -> ModelDescription:
         recipe=fields.read_str() if fields.length > _FIELDS_BEFORE_RECIPE else None,
         trace=fields.read_bytes() if fields.length > _FIELDS_BEFORE_TRACE else b"",
         revision=fields.read_int() if fields.length > _FIELDS_BEFORE_TRACE else 0,
+        definition=fields.read_bytes() if fields.length > _FIELDS_BEFORE_DEFINITION else b"",
     )
 
 

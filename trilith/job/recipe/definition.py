@@ -5,6 +5,8 @@ Each key declares its scope (base.section.Scope), which decides whether the defi
 
 from __future__ import annotations
 
+import json
+import zlib
 from typing import TYPE_CHECKING, Any, get_args
 
 from trilith.base.section import Scope, declared_keys
@@ -92,6 +94,16 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
             key: url_or_path(path, folder) for key, path in paths.items()
         }
     return definition
+
+
+def compress_definition(definition: dict[str, Any]) -> bytes:
+    """Return a definition in the form that each checkpoint holds."""
+    return zlib.compress(json.dumps(definition).encode())
+
+
+def decompress_definition(data: bytes) -> dict[str, Any]:
+    """Return the keys of a checkpoint's definition."""
+    return dict(json.loads(zlib.decompress(data)))
 
 
 def _stored_keys(section: str, values: object) -> dict[str, Any]:

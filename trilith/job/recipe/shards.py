@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
+from trilith.job.recipe.definition import compress_definition, model_definition
 from trilith.job.recipe.examples import features_with_stored_names
 from trilith.job.recipe.training_mode import initial_batch_size
 from trilith.job.schema.compatibility import require_compatible
@@ -115,6 +116,7 @@ def build_shard_specs(
             memory_bytes=job.settings.train.memory_bytes,
             evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
+            definition=compress_definition(model_definition(job, defaults.recipe)),
         )
     if variables := getattr(find_module_core(model), "variables", None):
         with job.located_at("model"):
