@@ -177,7 +177,12 @@ def compare_inference(arrow: Path) -> Figures:
         )
         lookups = LookupBuilder(plan.examples.features.tables).build(batch)
         rows = shard.pull({table: lookup.fids for table, lookup in lookups.items()})
-        passes[name] = partial(model.forward, Inputs(batch, lookups, rows, shard.pull_dense()))
+        # ONNX Runtime never serves a module's initial weights.
+        dense = {
+            variable: weights * np.float32(0.99) if variable.startswith("module.") else weights
+            for variable, weights in shard.pull_dense().items()
+        }
+        passes[name] = partial(model.forward, Inputs(batch, lookups, rows, dense))
     rounds = [
         {name: median([seconds(forward) for _ in range(100)]) for name, forward in passes.items()}
         for _ in range(9)

@@ -11,6 +11,7 @@ import numpy as np
 
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features import Numeric
+from trilith.model.warm_up import warming_up
 from trilith.serving.errors import NonFiniteOutputError
 
 if TYPE_CHECKING:
@@ -41,9 +42,10 @@ def typical_numbers(spec: FeatureSpec) -> dict[str, float]:
 
 @contextmanager
 def allow_undefined_outputs(weights: WeightSource) -> Iterator[None]:
-    """Log a model's failure on synthetic inputs instead of raising it, unless its weights are damaged."""
+    """Mark requests as synthetic, and log a model's failure on them instead of raising it, unless its weights are damaged."""
     try:
-        yield
+        with warming_up():
+            yield
     except (ModelOptionsError, NonFiniteOutputError) as error:
         if any(np.isnan(array).any() for array in weights.read({}).dense.values()):
             raise

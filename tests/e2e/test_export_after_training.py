@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from trilith.cli.app import app
-from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch import runtimes
 from trilith.ps.store.graphs import StoredGraphs
 
 pytest.importorskip("torch")
@@ -34,7 +34,7 @@ class Ranker(nn.Linear):
 )
 def test_two_runs_export_at_most_once(tmp_path, monkeypatch, changes, served_by, exports):
     monkeypatch.setattr(StoredGraphs, "_claim", lambda *_: pytest.fail("it may wait for a server"))
-    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export := Mock(return_value=b"graph"))
+    monkeypatch.setattr(runtimes, "export_in_subprocess", export := Mock(return_value=b"graph"))
     name = f"exported_{served_by}_{exports}_{len(changes)}"
     (tmp_path / f"{name}.py").write_text(MODULE)
     keys = {

@@ -33,8 +33,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.pytorch import export as torch_export
-from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch import export, runtimes
 from trilith.model.pytorch.runtimes import Runtime
 from trilith.tools.backtest.run import backtest_plan
 
@@ -81,11 +80,11 @@ def shared_exporter(export_process, monkeypatch):
     test_pytorch.py tests the process that Trilith itself starts for an export.
     """
 
-    def export(spec, key):
-        return export_process.submit(torch_export._export_module, spec, key).result(300)
+    def export_in_pool(spec, key):
+        return export_process.submit(export._export_module, spec, key).result(300)
 
-    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export)
-    monkeypatch.setattr(torch_onnx, "_modules", {})
+    monkeypatch.setattr(runtimes, "export_in_subprocess", export_in_pool)
+    monkeypatch.setattr(runtimes, "_modules", {})
 
 
 def two_label_predictions(folder, model):
@@ -259,7 +258,7 @@ def test_long_histories_are_scored_in_chunks(tmp_path, monkeypatch):
     inputs, _ = predictor.inputs(batch, LookupBuilder(predictor.spec.tables))
     model = predictor.make_model()
     whole = model.forward(inputs)
-    monkeypatch.setattr("trilith.model.pytorch.model._MOST_PAIRS", 5 * BEFORE["last"] ** 2)
+    model.core._unshared.chunk_size = 5
     np.testing.assert_allclose(model.forward(inputs), whole, atol=1e-5)
     assert model.core._module.sizes[-4:] == [12, 5, 5, 2]
 
@@ -270,7 +269,9 @@ def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     queries = [query(predictor, {}, shown) for shown in (candidates(), candidates(user=2))]
     by_torch = [predictor.predict(own).probabilities for own in queries]
     predictor.warm_up_model()
-    torch_onnx.load_runtimes()
+    runtimes.load_runtimes()
+    for compared in queries * 16:
+        predictor.predict(compared)
     sizes, call = [], Runtime.__call__
     monkeypatch.setattr(
         Runtime, "__call__", lambda self, arrays: sizes.append(len(arrays[3])) or call(self, arrays)
@@ -285,7 +286,7 @@ def test_onnx_runtime_rejects_the_same_indexes_as_pytorch(tmp_path):
     numbers = [{**DOMAIN, "name": f"index{at}"} for at in range(5)]
     job = shop_job(tmp_path, records(1), model=module("Lookups"), features=[ITEM, *numbers])
     spec = resolve_plan(load_job(job)).make_model().core._spec
-    runtime = Runtime(spec, torch_onnx.onnx_graph(spec))
+    runtime = Runtime(spec, runtimes.onnx_graph(spec))
 
     def predict(indexes):
         inputs = spec.synthetic_inputs(1)
@@ -380,3 +381,32 @@ def examples(tmp_path_factory):
 @pytest.mark.parametrize("name", ["din", "two-tasks"])
 def test_example_learns_from_its_sequences(examples, name):
     assert train(examples / f"{name}.yaml")[1].auc > 0.65  # it is 0.5 without the sequences
+
+
+@pytest.mark.usefixtures("shared_exporter")
+def test_pytrees_and_logarithms_of_tiny_probabilities_are_exported(tmp_path):
+    job = shop_job(
+        tmp_path, records(1), model={"kind": "torch", "module": "tests.model.modules:Saturates"}
+    )
+    assert runtimes.onnx_graph(resolve_plan(load_job(job)).make_model().core._spec)
+
+
+@pytest.mark.usefixtures("shared_exporter")
+def test_a_graph_that_differs_with_trained_weights_is_neither_served_nor_exported(
+    tmp_path, monkeypatch, caplog
+):
+    model = {"kind": "torch", "module": "tests.model.modules:TiesWhenTrained", "raw_logits": True}
+    features = [USER, ITEM, BEFORE | {"last": 30}]
+    job = shop_job(tmp_path, records(300), model=model, features=features)
+    train(job)
+    predictor = open_job_store(job).predictor(SystemClock())
+    requested = query(predictor, {}, records(9))
+    by_torch = predictor.predict(requested).probabilities
+
+    graph = runtimes.onnx_graph(predictor.make_model().core._spec)
+    monkeypatch.setattr(runtimes, "export_in_subprocess", lambda *_: graph)
+    predictor.warm_up_model()
+    runtimes.load_runtimes()
+    for _ in range(20):
+        np.testing.assert_array_equal(predictor.predict(requested).probabilities, by_torch)
+    assert caplog.text.count("different logits after export to ONNX, for real inputs") == 1

@@ -29,7 +29,7 @@ from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch import runtimes
 from trilith.model.pytorch.runtimes import Runtime
 from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
@@ -61,7 +61,7 @@ def test_gradients_match_central_differences(tmp_path) -> None:
         model.backward,
         inputs,
         rng,
-        ("buffer.", "module.frozen", "quantiles", "base_rate", "floor"),
+        ("buffer.", "module.frozen", "module.unused", "quantiles", "base_rate", "floor"),
     )
 
 
@@ -120,11 +120,13 @@ def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, mon
     requested = query(predictor, {}, records(30))
     by_torch = predictor.predict(requested).probabilities
     # Reuse the graph of check_export().
-    graph = torch_onnx.onnx_graph(predictor.make_model().core._spec)
-    monkeypatch.setattr(torch_onnx, "export_in_subprocess", lambda *_: graph)
-    monkeypatch.setattr(torch_onnx, "_modules", {})
+    graph = runtimes.onnx_graph(predictor.make_model().core._spec)
+    monkeypatch.setattr(runtimes, "export_in_subprocess", lambda *_: graph)
+    monkeypatch.setattr(runtimes, "_modules", {})
     predictor.warm_up_model()
-    torch_onnx.load_runtimes()
+    runtimes.load_runtimes()
+    for _ in range(16):  # these requests compare the runtimes
+        predictor.predict(requested)
     calls, call = [], Runtime.__call__
     monkeypatch.setattr(Runtime, "__call__", lambda *given: calls.append(1) or call(*given))
     np.testing.assert_allclose(predictor.predict(requested).probabilities, by_torch, atol=1e-5)
@@ -137,11 +139,11 @@ def test_server_answers_during_the_export_and_a_restart_reuses_it(tmp_path, monk
     may_finish = threading.Event()
     export = Mock(side_effect=lambda *_: may_finish.wait(60) and b"graph")
     runtime = Mock(side_effect=lambda arrays: np.zeros((len(arrays[0]), 1), np.float32))
-    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export)
-    monkeypatch.setattr(torch_onnx, "Runtime", lambda _, graph: {b"graph": runtime}[graph])
+    monkeypatch.setattr(runtimes, "export_in_subprocess", export)
+    monkeypatch.setattr(runtimes, "Runtime", lambda _, graph: {b"graph": runtime}[graph])
     for batches in (30, 10**9):
-        monkeypatch.setattr(torch_onnx, "_EXPORT_AT_BATCHES", (batches,))
-        monkeypatch.setattr(torch_onnx, "_modules", {})
+        monkeypatch.setattr(runtimes, "_EXPORT_AT_BATCHES", (batches,))
+        monkeypatch.setattr(runtimes, "_modules", {})
         runtime.reset_mock()
         with (
             serving(plan_of(source, tmp_path)) as run,
@@ -151,7 +153,7 @@ def test_server_answers_during_the_export_and_a_restart_reuses_it(tmp_path, monk
             wanted = answers["own"] + 5
             until(lambda wanted=wanted: answers["own"] > wanted, "requests are answered")
             may_finish.set()
-            until(lambda: runtime.called, "ONNX Runtime serves")
+            until(lambda: runtime.called, "the graph is tried")
     assert export.call_count == 1
 
 
@@ -159,15 +161,16 @@ def test_server_answers_during_the_export_and_a_restart_reuses_it(tmp_path, monk
 def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(
     tmp_path, caplog, monkeypatch
 ) -> None:
-    monkeypatch.setattr(torch_onnx, "_modules", {})
+    monkeypatch.setattr(runtimes, "_modules", {})
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
     predictor = open_job_store(job).predictor(SystemClock())
     predictor.warm_up_model()
     assert 0 < predictor.predict(query(predictor, {}, records(1))).probabilities[0] < 1
-    torch_onnx.load_runtimes()
+    runtimes.load_runtimes()
     assert "Does cannot be exported to ONNX: " in caplog.text
     assert " at tests/model/modules.py:" in caplog.text
+    assert "Use masks" in caplog.text
 
 
 @pytest.mark.system

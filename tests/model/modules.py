@@ -3,6 +3,7 @@
 import torch
 from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence
+from torch.utils._pytree import tree_map
 
 
 class Everything(nn.Module):
@@ -18,7 +19,7 @@ class Everything(nn.Module):
         )
         self.frozen = nn.Linear(shapes.dim, shapes.dim).requires_grad_(False)
         self.scale = nn.Parameter(torch.tensor(0.5))
-        self.unused = nn.Parameter(torch.ones(2))
+        self.unused = nn.Parameter(torch.ones(2), requires_grad=False)
         self.register_buffer("floor", torch.tensor([-torch.inf]))
 
     def forward(self, x):
@@ -129,3 +130,29 @@ class Partial(nn.Module):
         if self.how == "index":
             return x.linear + self.domains(domain.long())[:, 0]
         return x.linear + 1 / domain - 0.5 / domain
+
+
+class Saturates(nn.Module):
+    """Takes logarithms of tiny probabilities, and passes the embeddings as a pytree."""
+
+    def __init__(self, _):
+        super().__init__()
+
+    def forward(self, x):
+        item = tree_map(torch.abs, x.embeddings)["item"]
+        product = torch.sigmoid(-20 - item[:, 0]) * item[:, 1].sigmoid()
+        return product.logit() + nn.functional.logsigmoid(-200 * item[:, 2])
+
+
+class TiesWhenTrained(nn.Module):
+    """Selects entries of a history by scores that tie only once training has set a buffer."""
+
+    def __init__(self, shapes):
+        super().__init__()
+        self.top = nn.Linear(shapes.dim, 1)
+        self.register_buffer("scores", torch.arange(float(shapes.histories["before"])))
+
+    def forward(self, x):
+        if self.training:
+            self.scores.zero_()
+        return self.top(x.histories["before"][:, self.scores.topk(5).indices].sum(1))

@@ -11,9 +11,7 @@ import pytest
 from tests.processes import wait_until_gone
 from trilith.model.errors import ModelError
 from trilith.model.features import FeatureLayout
-from trilith.model.pytorch import export as torch_export
-from trilith.model.pytorch import fingerprint as torch_fingerprint
-from trilith.model.pytorch import runtimes as torch_onnx
+from trilith.model.pytorch import export, fingerprint, runtimes
 from trilith.model.pytorch.module import ModuleSpec
 
 pytestmark = pytest.mark.system
@@ -46,18 +44,19 @@ class KillsExporter:
 
 
 def test_killed_exporter_is_retried_and_forks_share_the_result(monkeypatch, caplog):
-    monkeypatch.setattr(torch_onnx, "graph_key", lambda _: "key")
-    module = torch_onnx._ServedModule(KillsExporter())
+    monkeypatch.setattr(runtimes, "graph_key", lambda _: "key")
+    module = runtimes._ServedModule(KillsExporter())
     forked = copy.copy(module)
     module.load(None, may_export=True)
     assert "killed by signal 9. Serving with PyTorch" in caplog.text
-    export = Mock(return_value=b"graph")
-    monkeypatch.setattr(torch_onnx, "export_in_subprocess", export)
-    monkeypatch.setattr(torch_onnx, "Runtime", lambda _, graph: graph)
+    exporter = Mock(return_value=b"graph")
+    monkeypatch.setattr(runtimes, "export_in_subprocess", exporter)
+    monkeypatch.setattr(runtimes, "Runtime", lambda _, graph: graph)
+    monkeypatch.setattr(runtimes, "CheckedRuntime", lambda _, session: session)
     for served in (module, forked):
         served.load(None, may_export=True)
         assert served.runtime == b"graph"
-    assert export.call_count == (1 if sys.platform == "linux" else 2)
+    assert exporter.call_count == (1 if sys.platform == "linux" else 2)
 
 
 RANKER = """
@@ -83,7 +82,7 @@ def test_key_follows_imported_code_but_not_the_folder_or_the_weights(tmp_path):
         spec = ModuleSpec(
             "keyed_ranker:Ranker", str(folder), "{}", FeatureLayout((), ("a", "b")), 4, 1, seed
         )
-        key = torch_fingerprint.graph_key(spec)
+        key = fingerprint.graph_key(spec)
         del sys.modules["keyed_ranker"], sys.modules["keyed_layers"]
         return spec, key
 
@@ -98,4 +97,4 @@ def test_key_follows_imported_code_but_not_the_folder_or_the_weights(tmp_path):
     assert keys[0] == keys[1]
     assert len(set(keys)) == len(keys) - 1
     with pytest.raises(ModelError, match="has changed since the server started"):
-        torch_export._export_module(specs[2], keys[0])
+        export._export_module(specs[2], keys[0])

@@ -14,9 +14,7 @@ from tests.model.references import example_batch, random_inputs
 from tests.more import extra_cases
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.pytorch import export as torch_export
-from trilith.model.pytorch import module as torch_module
-from trilith.model.pytorch import weights as torch_weights
+from trilith.model.pytorch import module, weights
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 nn = torch.nn
@@ -129,8 +127,8 @@ def test_each_gradient_has_its_own_memory(plan) -> None:
 def test_a_module_that_writes_computes_as_it_does_on_copies(plan, monkeypatch, how, trains) -> None:
     results = []
     for least in (0, np.inf):
-        monkeypatch.setattr(torch_weights, "_LEAST_BORROWED", least)
-        monkeypatch.setattr(torch_module, "_LEAST_ALIASED", least)
+        monkeypatch.setattr(weights, "_LEAST_BORROWED", least)
+        monkeypatch.setattr(module, "_LEAST_ALIASED", least)
         model = plan.make_model().core
         model._module.write, model._module.when = WRITES[how], "forward"
         inputs = inputs_for(plan, model, trains=trains)
@@ -167,8 +165,8 @@ def test_a_write_in_train_leaves_the_initial_weights_unchanged(plan) -> None:
 def test_compiled_layers_get_copies(how) -> None:
     layer = nn.Embedding(1_024, 512, max_norm=1.0)
     layer = torch.jit.script(layer) if how == "script" else torch.compile(layer, backend="eager")
-    weights, pulled = torch_weights.ModuleWeights(layer), np.ones((1_024, 512), np.float32)
-    weights.load([pulled])
+    pulled = np.ones((1_024, 512), np.float32)
+    weights.ModuleWeights(layer).load([pulled])
     assert not np.shares_memory(layer.weight.detach().numpy(), pulled)
 
 
@@ -176,7 +174,7 @@ def test_compiled_layers_get_copies(how) -> None:
 def test_a_view_in_a_container_follows_the_loaded_weights(keep) -> None:
     layer = nn.Embedding(1_024, 512)
     layer.views = keep(layer.weight.detach().T)
-    torch_weights.ModuleWeights(layer).load([np.ones((1_024, 512), np.float32)])
+    weights.ModuleWeights(layer).load([np.ones((1_024, 512), np.float32)])
     assert (layer.views[0] == 1).all()
 
 
@@ -196,12 +194,11 @@ def test_parameters_may_be_indexes_and_masks(tmp_path, exports) -> None:
     keys = {"kind": "torch", "module": f"{__name__}:Indexes", "device": "cpu"}
     plan = resolve_plan(load_job(shop_job(tmp_path, records(9), features=[ITEM], model=keys)))
     model = plan.make_model().core
-    if exports:
-        graph = torch_export.export_in_subprocess(model._spec, None)
-        model._runtimes[False] = torch_export.Runtime(model._spec, graph)
     dense = {name: shape.initial.astype(np.float32) for name, shape in model.dense_shapes().items()}
     inputs = replace(inputs_for(plan, model, trains=not exports), dense=dense)
     assert model.forward(inputs).tolist() == [7] * 9
+    if exports:
+        model.verify_export(inputs)
 
 
 def test_embeddings_are_a_dict_that_pytorch_can_traverse(plan) -> None:
@@ -232,7 +229,7 @@ class Attends(nn.Module):
 @pytest.mark.parametrize("how", ["layer", "function", "product"])
 @pytest.mark.parametrize(("queries", "chunks"), [(1, [9]), (100, [4, 4, 2])])
 def test_only_self_attention_makes_several_passes(tmp_path, monkeypatch, how, queries, chunks):
-    monkeypatch.setattr("trilith.model.pytorch.model._MOST_PAIRS", 4 * 100**2)
+    monkeypatch.setattr("trilith.model.pytorch.memory._MOST_VALUES", 4 * 100**2)
     keys = {"kind": "torch", "module": f"{__name__}:Attends", "dim": 4, "served_by": "torch"}
     keys["arguments"] = {"how": how, "queries": queries}
     features = [ITEM, {"name": "seen", "kind": "sequence", "of": "item", "last": 100}]
@@ -241,3 +238,31 @@ def test_only_self_attention_makes_several_passes(tmp_path, monkeypatch, how, qu
     model = plan.make_model().core
     model.forward(inputs_for(plan, model, trains=False))
     assert model._module.sizes[-len(chunks) :] == chunks
+
+
+class AttendsToFeatures(nn.MultiheadAttention):
+    def __init__(self, shapes):
+        super().__init__(shapes.dim, 4, batch_first=True)
+        self.sizes = []
+
+    def forward(self, x):
+        self.sizes.append(len(x.ids))
+        ids = x.ids.repeat(1, 20, 1)
+        return super().forward(ids, ids, ids)[0].mean((1, 2))
+
+
+def test_a_module_without_sequences_also_runs_in_chunks(tmp_path, monkeypatch):
+    monkeypatch.setattr("trilith.model.pytorch.memory._MOST_VALUES", 3 * 4 * 20**2)
+    keys = {"kind": "torch", "module": f"{__name__}:AttendsToFeatures", "dim": 4}
+    plan = resolve_plan(load_job(shop_job(tmp_path, records(9), features=[ITEM], model=keys)))
+    model = plan.make_model().core
+    model.forward(inputs_for(plan, model, trains=False))
+    assert model._module.sizes[-3:] == [3, 3, 3]
+
+
+def test_initial_weights_do_not_count_as_trained():
+    layer = weights.ModuleWeights(nn.Linear(2, 2))
+    matrix, bias = layer.initial.values()
+    assert not layer.is_trained([matrix.copy(), bias.copy()])
+    assert layer.is_trained([matrix, bias + 1])
+    assert weights.ModuleWeights(nn.Identity()).is_trained([])

@@ -169,6 +169,8 @@ class Fitted:
         if not self.single_calls:
             require_compatible(self.job.document, "Model.learn_one", SpecError)
             self._check_settings("Model.learn_one", "DataFrame")
+            for warning in self.engine.spec.warnings:
+                self._warn_once(warning)
         label = (examples := self.engine.spec.examples).label
         events = self.engine.spec.task.outside_events
         if events is not None and self.label not in record:

@@ -42,7 +42,7 @@ from trilith.ps.withdrawals import Withdrawals
 from trilith.worker.metrics.verdict import assess_job_quality
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     import pyarrow as pa
 
@@ -52,9 +52,12 @@ if TYPE_CHECKING:
     from trilith.api.model_report import ModelReport
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.model.pytorch.inputs import ModuleInputs
     from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
+    from trilith.tools.scoring.records import ExampleReader
 
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
 
@@ -168,14 +171,7 @@ class Model:
 
         self._check_can_predict()
         engine = self._require_engine("predict")
-        opened = as_input_data(data, self._job_keys, self._folder)
-        reader, chunks = opened.open_for_prediction(
-            engine.spec.examples, engine.clock.now_us(), engine.event_ts_us
-        )
-        if reader.lacks_time:
-            warn("the data has no time column, so features of the time use the current time")
-        if reader.lacks_slates:
-            warn("the data has no slate column, so all rows are predicted as one slate")
+        reader, chunks = self._open_for_prediction(data, engine)
         with one_blas_thread(), progress_line():
             values, rejected = predict_chunks(engine, reader, chunks)
         for row, reason in list(rejected.items())[:1]:
@@ -440,6 +436,35 @@ class Model:
         return table
 
     @_with_lock
+    def module(self) -> Any:
+        """Return a copy of the trained `torch.nn.Module`, on the CPU and in eval() mode.
+
+        Changes to the copy do not affect the model, and further training does not affect the copy.
+
+        Raises:
+            SpecError: If the model is not of kind "torch".
+        """
+        from trilith.api.inline.module_access import ModuleAccess
+
+        return ModuleAccess(self._require_engine("module")).copy_module()
+
+    @_with_lock
+    def module_inputs(self, data: Any) -> ModuleInputs:
+        """Return the tensors that the PyTorch module gets to predict some records, as one batch in their order.
+
+        They include the trained embeddings, the scaled numbers, and the stored histories, attributes and statistics.
+        `model.module()(model.module_inputs(data))` gives the logits before the base rate and any corrections.
+
+        Raises:
+            SpecError: If the model is not of kind "torch".
+            RecordsError: If a record is invalid.
+        """
+        from trilith.api.inline.module_access import ModuleAccess
+
+        engine = self._require_engine("module_inputs")
+        return ModuleAccess(engine).build_inputs(*self._open_for_prediction(data, engine))
+
+    @_with_lock
     def digest(self) -> str:
         """Return a hash of the whole model, which equals that of `trilith train --digest` on the same data."""
         return self._require_engine("digest").digest()
@@ -576,6 +601,19 @@ class Model:
                 raise SpecError("y needs a table and a single label; put the labels into the data")
             opened.frame.add(keys["label"]["column"], y)
         return opened
+
+    def _open_for_prediction(
+        self, data: Any, engine: Engine
+    ) -> tuple[ExampleReader, Iterable[EventChunk]]:
+        opened = as_input_data(data, self._job_keys, self._folder)
+        reader, chunks = opened.open_for_prediction(
+            engine.spec.examples, engine.clock.now_us(), engine.event_ts_us
+        )
+        if reader.lacks_time:
+            warn("the data has no time column, so features of the time use the current time")
+        if reader.lacks_slates:
+            warn("the data has no slate column, so all rows are predicted as one slate")
+        return reader, chunks
 
     def _cached_untrained_model(self, records: list[dict[str, Any]]) -> Fitted:
         """Return a cached untrained model. Its feature kinds do not bind the first training."""

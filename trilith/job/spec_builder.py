@@ -41,6 +41,7 @@ from trilith.job.schema.compatibility import has_traits, require_compatible, set
 from trilith.job.tasks import task_of
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.features.spec import FeatureSpec, describe_features
+from trilith.model.pipeline import find_module_core
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
 from trilith.ps.store.definition import Definition
@@ -79,7 +80,7 @@ def adapt_spec_to_stream(
         "followed source": is_live,
         "batch updates": spec.mode and spec.mode.updates.value == "per batch",
     }
-    warnings = tuple(setting_warnings(job.document, *filter(uses.get, uses)))
+    warnings = (*spec.warnings, *setting_warnings(job.document, *filter(uses.get, uses)))
     return replace(spec, warnings=warnings, train=with_delay(spec.train, is_live=is_live))
 
 
@@ -195,6 +196,7 @@ class JobSpecBuilder:
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
         shards = make_shards(self.shards, model)
         mode = decide_training_mode(given, recipe, features, model, shards, is_local=self.is_local)
+        core = find_module_core(model)
         return ModelSpec(
             name=job.name,
             task=task,
@@ -208,6 +210,7 @@ class JobSpecBuilder:
             definition=Definition(json.dumps(model_definition(job, recipe)), str(job.code_folder)),
             make_shards=make_shards,
             builder=self,
+            warnings=() if core is None else core.training_warnings(),
         )
 
 

@@ -118,6 +118,10 @@ class ModuleCore(Protocol):
         """Estimate the memory that a batch of this size keeps for its backward pass."""
         ...
 
+    def training_warnings(self) -> tuple[str, ...]:
+        """Return warnings about weights that can never train."""
+        ...
+
     def export_for_servers(self, store: str) -> None:
         """Write the module's ONNX graph to the store at this URL, unless it exists."""
         ...

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
@@ -12,7 +13,7 @@ from trilith.tools.scoring.regrouping import Spill, regroup_by_slate
 from trilith.tools.scoring.scorers import StoredScorer
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from trilith.base.arrays import F32, I64
     from trilith.engine.engine import Engine
@@ -31,11 +32,20 @@ def predict_chunks(
     engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]
 ) -> Predictions:
     """Predict every record, or every item if records have lists. Raises FeatureError or ServingError."""
+    with whole_slates(reader, chunks) as regrouped:
+        return _score_chunks(engine, reader, regrouped)
+
+
+@contextmanager
+def whole_slates(
+    reader: ExampleReader, chunks: Iterable[EventChunk]
+) -> Iterator[Iterable[EventChunk]]:
+    """Regroup the records so that no slate spans two chunks, if predictions depend on slates."""
     if not reader.slate_columns:
-        return _score_chunks(engine, reader, chunks)
+        yield chunks
+        return
     with TemporaryDirectory(prefix="trilith-") as folder:
-        spill = Spill(Path(folder, "records"))
-        return _score_chunks(engine, reader, regroup_by_slate(chunks, reader.slate_keys, spill))
+        yield regroup_by_slate(chunks, reader.slate_keys, Spill(Path(folder, "records")))
 
 
 def _score_chunks(

@@ -1,5 +1,6 @@
 """Run a user's PyTorch module as a model (docs/design/pytorch.md).
 
-`module` creates the module, `checks` tries it at startup, and `model` trains it. `export` and `runtimes` move it to
-ONNX Runtime, and `changes` carries its weights over an edit. Its job keys are in model.models.pytorch.
+`module` creates the module, `checks` and `untrainable` try it at startup, and `model` trains it. `export` and
+`runtimes` move it to ONNX Runtime, whose results `parity` and `checked_runtime` compare with those of PyTorch.
+`changes` carries its weights over an edit. Its job keys are in model.models.pytorch.
 """

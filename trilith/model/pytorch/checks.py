@@ -21,6 +21,7 @@ from trilith.model.pytorch.module import (
     import_torch,
     persistent_buffers,
     seeded_rng,
+    uncompiled,
 )
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ def _run_checks(
     spec: ModuleSpec, *, needs_finite: bool = False
 ) -> tuple[ModuleSpec, ModuleSpec | None]:
     torch = import_torch()
-    generators = _unseeded_generator_states()
+    generators = unseeded_generator_states()
     with seeded_rng(0), torch.enable_grad():
         module = spec.create_module()
         for parameter in map(torch.detach, module.parameters()):
@@ -76,14 +77,14 @@ def _run_checks(
         trial.check_buffers()
         trial.check_final_sigmoid()
         trial.check_loss()
-        if generators != _unseeded_generator_states():
+        if generators != unseeded_generator_states():
             logger.warning(
                 "%s uses random or numpy.random, so its runs differ. Use torch.rand", spec.path
             )
         return trial.spec, trial.check_context()
 
 
-def _unseeded_generator_states() -> object:
+def unseeded_generator_states() -> object:
     return random.getstate(), [np.asarray(part).tobytes() for part in np.random.get_state()]  # noqa: NPY002
 
 
@@ -136,7 +137,8 @@ class _ModuleChecker:
         if not are_close(together, self._predict_logits(arrays)):
             raise self.spec.make_error(
                 "returns different logits for the same batch in eval() mode. Use nn.Dropout or pass training=self.training to "
-                "dropout, and keep no state between calls"
+                "dropout, and keep no state between calls. Create layers in __init__(), because those that forward() creates "
+                "never train"
             )
         for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
             if not are_close(
@@ -189,7 +191,7 @@ class _ModuleChecker:
 
     def check_loss(self) -> None:
         """Check the module's own loss, if it has one, and find out whether it is a sum or a mean."""
-        if loss_arguments(type(self._module)) is None:
+        if loss_arguments(type(uncompiled(self._module))) is None:
             if hasattr(self._module, "loss"):
                 logger.warning(
                     "%s trains with the label's loss. To use its own, define the method loss(self, logits, labels), "

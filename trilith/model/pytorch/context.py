@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import UserDict
-from copy import copy
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
@@ -39,7 +38,7 @@ class _RecordingDict(UserDict[str, Any]):
     """A mapping that adds each key that is read to a set."""
 
     def __init__(self, tensors: Mapping[str, Any], read: set[str]) -> None:
-        self.data = copy(tensors)  # type: ignore[arg-type]  # dict() would slice every embedding
+        self.data = dict(tensors)
         self._read = read
 
     def __getitem__(self, name: str) -> Any:
@@ -53,7 +52,9 @@ class ContextInputs:
 
     def __init__(self, x: ModuleInputs, method: str = "encode_context") -> None:
         self.read: set[str] = set()
-        self._x, self._method = x, method
+        self.is_synthetic = x.is_synthetic
+        self._x = x
+        self._method = method
 
     def __getattr__(self, name: str) -> Mapping[str, Any]:
         if name in _BY_NAME:  # on demand, because splitting hundreds of features is slow

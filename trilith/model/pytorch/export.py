@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 import subprocess
 import sys
+import traceback
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
@@ -20,15 +22,42 @@ from trilith.model.extras import import_extra, onnx_session
 from trilith.model.graph import OPSET
 from trilith.model.pytorch.fingerprint import TRACED_EXAMPLES, graph_key
 from trilith.model.pytorch.module import import_torch, persistent_buffers
+from trilith.model.pytorch.parity import RuntimePair
 from trilith.ps.store.graphs import EXPORT_DEADLINE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
-    from trilith.model.pytorch.module import ModuleSpec
+    from trilith.base.arrays import F32
+    from trilith.model.pytorch.module import Arrays, ModuleSpec
 
 # Requests come first, but the export still gets a quarter of a busy core.
 _NICENESS = 5
+# PyTorch and ONNX Runtime report a lack of resources as a generic error, so only its text identifies it.
+_LACK_OF_RESOURCES = re.compile(
+    r"(can't|cannot|could not|failed to|unable to) allocate|alloc\w* fail|bad.alloc|DefaultCPUAllocator"
+    r"|out ?of ?memory|not enough memory|MemoryError|can't start new thread|temporarily unavailable"
+    r"|no space left|quota exceeded|too many open files|input/output error",
+    re.IGNORECASE,
+)
+_DEPENDS_ON_DATA = re.compile(r"data.?dependent|pack_padded|pad_packed", re.IGNORECASE)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether an error comes from the machine instead of the module, so that another attempt may succeed."""
+    return any(
+        isinstance(cause, ImportError | MemoryError | OSError)
+        or _LACK_OF_RESOURCES.search(f"{type(cause).__name__}: {cause}")
+        for cause in _error_chain(error)
+    )
+
+
+def _error_chain(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        yield error
+        seen.add(id(error))
+        error = error.__cause__ or error.__context__
 
 
 def inputs_by_name(values: Sequence[Any]) -> dict[str, Any]:
@@ -82,20 +111,27 @@ def export_in_subprocess(spec: ModuleSpec, key: str | None) -> bytes | str:
 
 
 def verify_graph(spec: ModuleSpec, graph: bytes) -> None:
-    """Compare a graph with the module of this process, at batch sizes that were not traced. Raises ModelError."""
-    torch, module, rng = import_torch(), spec.create_module(), np.random.default_rng(0)
+    """Compare a graph with the module on synthetic inputs, at batch sizes that were not traced. Raises ModelError.
+
+    This rejects a graph early. Only real inputs and trained weights can show that it is fit to serve.
+    """
+    torch = import_torch()
+    module = spec.create_module()
+    rng = np.random.default_rng(0)
     runtime = Runtime(spec, graph)
     weights = [parameter.detach().numpy() for parameter in module.parameters()]
     for array in weights:  # a layer that starts at zero would hide the layers below it
         if array.dtype.kind == "f":
             array += 0.05 * rng.standard_normal(array.shape, np.float32)
     weights += [buffer.numpy() for buffer in persistent_buffers(module).values()]
-    for arrays in map(spec.synthetic_inputs, (1, 12)):
-        found = runtime(arrays + weights)
-        expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
-        tolerance = 1e-4 * (1 + np.abs(expected).max())
-        if found.shape != expected.shape or not (np.abs(found - expected) <= tolerance).all():
-            raise ModelError(f"{spec.path} returns different logits after export to ONNX")
+
+    def run_torch(arrays: Arrays, *, is_synthetic: bool) -> F32:
+        logits = spec.logits(module, [*map(torch.from_numpy, arrays)], is_synthetic=is_synthetic)
+        return np.asarray(logits.detach().numpy())
+
+    pair = RuntimePair(spec, run_torch, lambda arrays: runtime(arrays + weights))
+    for examples in (1, 12):
+        pair.compare_with_all_variants(spec.synthetic_inputs(examples), is_synthetic=True)
 
 
 def _patch_for_export(torch: Any) -> ExitStack:
@@ -138,12 +174,17 @@ def _patch_for_export(torch: Any) -> ExitStack:
             tensor = torch.embedding(torch.arange(num_classes)[:, None], tensor)[..., 0]
         return one_hot(tensor, num_classes)
 
+    def finite_logsigmoid(input: Any) -> Any:  # noqa: A002  # PyTorch's name
+        """Avoid the exporter's log(sigmoid(x)), which is infinite for large negative inputs."""
+        return -torch.nn.functional.softplus(-input)
+
     def patch(owner: Any, name: str, function: Any) -> None:
         patches.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, function)
 
     patch(torch.nn.functional, "scaled_dot_product_attention", attend_or_zero)
     patch(torch.nn.functional, "one_hot", one_hot_in_range)
+    patch(torch.nn.functional, "logsigmoid", finite_logsigmoid)
     patch(torch, "embedding", rejecting_negative(torch.embedding, 1))
     for owner in (torch, torch.Tensor):
         patch(owner, "squeeze", squeeze_keeping_batch)
@@ -180,7 +221,37 @@ def _trace_module(spec: ModuleSpec, module: Any) -> bytes:
         dynamo=True,
         verbose=False,
     )
-    return bytes(program.model_proto.SerializeToString())
+    model = program.model_proto
+    if any(node.op_type == "Log" for node in model.graph.node):
+        _use_exact_sigmoids(model.graph)
+    return bytes(model.SerializeToString())
+
+
+def _use_exact_sigmoids(graph: Any) -> None:
+    """Replace each Sigmoid of an ONNX graph with 1 / (1 + exp(-x)).
+
+    ONNX Runtime's faster approximation rounds small results to 0, whose logarithm is infinite.
+    """
+    make_node = import_extra("onnx", "torch", "exporting").helper.make_node
+    nodes = []
+    for node in graph.node:
+        if node.op_type != "Sigmoid":
+            nodes.append(node)
+            continue
+
+        [x] = node.input
+        [y] = node.output
+        nodes += [
+            make_node("Constant", [], [f"{y}.float"], value_float=1.0),
+            make_node("CastLike", [f"{y}.float", x], [f"{y}.one"]),
+            make_node("Neg", [x], [f"{y}.negated"]),
+            make_node("Exp", [f"{y}.negated"], [f"{y}.odds"]),
+            make_node("Add", [f"{y}.one", f"{y}.odds"], [f"{y}.sum"]),
+            make_node("Div", [f"{y}.one", f"{y}.sum"], [y]),
+        ]
+
+    graph.ClearField("node")
+    graph.node.extend(nodes)
 
 
 def _export_module(spec: ModuleSpec, key: str | None) -> bytes | str:
@@ -200,16 +271,26 @@ def _export_module(spec: ModuleSpec, key: str | None) -> bytes | str:
         del module  # the verification creates its own
         verify_graph(spec, graph)
     except Exception as error:
-        cause = error.__cause__ or error
-        if isinstance(cause, ImportError | MemoryError | OSError):  # not the module's fault
-            raise
-        if isinstance(error, ModelError):
-            return str(error)
-        reason = str(cause).strip().partition("\n")[0][:300] or type(cause).__name__
-        if place := spec.locate(cause):
-            reason += f"{place}. Use masks instead of packed sequences, and of branches, loops or shapes that depend on the data"
-        return f"{spec.path} cannot be exported to ONNX: {reason}"
+        if is_transient(error):
+            *_, cause = _error_chain(error)
+            raise ModelError(_first_line(cause)) from error
+        return _describe_failure(spec, error)
     return graph
+
+
+def _describe_failure(spec: ModuleSpec, error: Exception) -> str:
+    if isinstance(error, ModelError):
+        return str(error)
+
+    cause = error.__cause__ or error
+    reason = _first_line(cause) + spec.locate(cause)
+    if _DEPENDS_ON_DATA.search("".join(traceback.format_exception(cause))):
+        reason += ". Use masks instead of packed sequences, and of branches, loops or shapes that depend on the data"
+    return f"{spec.path} cannot be exported to ONNX: {reason}"
+
+
+def _first_line(error: BaseException) -> str:
+    return str(error).strip().partition("\n")[0][:300] or type(error).__name__
 
 
 def main() -> None:

@@ -6,9 +6,8 @@ ModuleShapes and ModuleInputs are tuples of six fields, which programs may unpac
 from __future__ import annotations
 
 import sys
-from collections import UserDict
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -50,15 +49,6 @@ class _InputFields(NamedTuple):
     vectors: Mapping[str, Any]
 
 
-class _LazyViews(UserDict[str, Any]):
-    """Tensors that are sliced on first use. ONNX Runtime copies each slice, so unused ones must not be traced."""
-
-    def __getitem__(self, name: str) -> Any:
-        if isinstance(view := self.data[name], partial):
-            view = self.data[name] = view()
-        return view
-
-
 class ModuleInputs(_InputFields):
     """The tensors of a batch of n examples, passed to a PyTorch module's forward().
 
@@ -71,23 +61,23 @@ class ModuleInputs(_InputFields):
         histories: Each history or sequence, `[n, longest, dim]`, zero-padded.
         lengths: Their lengths, int64[n].
         weights: The weights of each sequence that has them, `[n, longest]`.
+        is_synthetic: True in startup checks, warm-ups and exports, and false for real records. Use it only to debug.
     """
 
     flat: Any
     weights: Mapping[str, Any]
     shapes: ModuleShapes
+    is_synthetic: bool = False
 
     @cached_property
     def embeddings(self) -> Mapping[str, Any]:
         """The embeddings of `flat` by feature, each `[n, size]`."""
         sizes = [self.shapes.dims[name] for name in self.shapes.ids]
-        # Functions such as torch.vmap need a real dict. A split also has a cheaper gradient than slices.
+        # A split has a cheaper gradient than slices, but an export can drop the slices that are not used.
         if not sys.modules["torch"].compiler.is_exporting():
             return dict(zip(self.shapes.ids, self.flat.split(sizes, 1), strict=True))
         spans = zip(self.shapes.ids, accumulate(sizes), sizes, strict=True)
-        return _LazyViews(
-            {name: partial(self.flat.narrow, 1, end - size, size) for name, end, size in spans}
-        )
+        return {name: self.flat.narrow(1, end - size, size) for name, end, size in spans}
 
     @cached_property
     def scalars(self) -> Mapping[str, Any]:

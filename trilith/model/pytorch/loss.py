@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.pytorch.inputs import ModuleItems
-from trilith.model.pytorch.module import import_torch
+from trilith.model.pytorch.module import import_torch, uncompiled
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import F32, I64
     from trilith.model.pytorch.module import ModuleSpec
 
@@ -65,7 +67,7 @@ class ModuleLoss:
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
         self._spec, self._module = spec, module
-        self.arguments = loss_arguments(type(module)) or frozenset()
+        self.arguments = loss_arguments(type(uncompiled(module))) or frozenset()
         self._examples, self._has_slates = 0, False
 
     def __call__(self, logits: Any, extras: Any, targets: Targets) -> Any:
@@ -109,6 +111,18 @@ class ModuleLoss:
                 f"{self._spec.path} has a loss() without the argument `weights`, so weights and missing labels only "
                 "scale each logit's gradient. Add that argument if the loss combines several examples or labels"
             )
+
+
+def synthetic_loss(spec: ModuleSpec, module: Any, tensors: Sequence[Any]) -> Any:
+    """Run a module on synthetic inputs. Return its own loss for synthetic labels, or else the sum of its logits."""
+    logits, extras = spec.outputs(module, tensors)
+    if not spec.has_loss:
+        return logits.sum()
+
+    labels = np.zeros(logits.shape, np.float32)
+    labels[::2] = 1
+    slates = np.arange(len(labels)) // 2
+    return ModuleLoss(spec, module)(logits, extras, Targets(labels, np.ones_like(labels), slates))
 
 
 @cache

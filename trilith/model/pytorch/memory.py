@@ -6,17 +6,22 @@ import math
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from trilith.model.errors import ModelOptionsError
-from trilith.model.pytorch.loss import ModuleLoss, Targets, warn_once
+from trilith.model.pytorch.loss import synthetic_loss, warn_once
 from trilith.model.pytorch.module import import_torch, intercept_calls, seeded_rng
 from trilith.model.pytorch.weights import has_compiled_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.model.pytorch.module import ModuleSpec
+    from trilith.model.pytorch.module import Arrays, ModuleSpec
+
+# The largest tensor of an inference pass has about this many values, or 16 MB.
+_MOST_VALUES = 1 << 22
+# Each chunk encodes a shared history again, so it may be this many times as large, which holds a usual request.
+_SHARED_HISTORY_FACTOR = 8
+# A module that cannot be measured gets at most this many examples, which is a usual training batch.
+_UNMEASURED_EXAMPLES = 256
 
 
 def estimate_activation_bytes(spec: ModuleSpec, examples: int) -> float:
@@ -56,48 +61,82 @@ def _saved_bytes(spec: ModuleSpec, module: Any, examples: int) -> int:
     spec.enable_gradients(tensors)
     hooks = torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor)
     with seeded_rng(0), torch.enable_grad(), hooks:
-        logits, extras = spec.outputs(module, tensors)
-        if spec.has_loss:
-            labels = np.zeros(logits.shape, np.float32)
-            labels[::2] = 1
-            targets = Targets(labels, np.ones_like(labels), np.arange(examples) // 2)
-            ModuleLoss(spec, module)(logits, extras, targets)
+        synthetic_loss(spec, module, tensors)
     for parameter in module.parameters():
         storages.pop(parameter.untyped_storage().data_ptr(), None)
     return sum(storage.nbytes() for storage in storages.values())
 
 
-def values_per_example(spec: ModuleSpec, module: Any, to_tensor: Callable[[Any], Any]) -> float:
-    """Return the most values that an example with full sequences adds to any tensor, or infinity if that is unknown."""
-    if any(map(has_compiled_code, module.modules())):
-        return math.inf
+def measure_chunk_size(spec: ModuleSpec, module: Any, run: Callable[[Arrays], object]) -> int:
+    """Return the number of examples to predict in one pass. `run` makes such a pass over synthetic inputs."""
+    is_compiled = any(map(has_compiled_code, module.modules()))
+    values = None if is_compiled else _measure_values_per_example(spec, run)
+    if values is None:
+        values = _guess_values_per_example(spec)
+
+    factor = _SHARED_HISTORY_FACTOR if any(spec.shared_inputs) else 1
+    return max(factor * _MOST_VALUES // values, 2)
+
+
+def _guess_values_per_example(spec: ModuleSpec) -> int:
+    """Assume self-attention over the ID features or the longest sequence, which scores each pair of entries."""
+    lengths = [size for name, size in spec.shapes.histories.items() if name not in spec.context]
+    entries = max([len(spec.shapes.ids), *lengths])
+    return max(entries**2, _MOST_VALUES // _UNMEASURED_EXAMPLES)
+
+
+def _measure_values_per_example(spec: ModuleSpec, run: Callable[[Arrays], object]) -> int | None:
+    """Return the most values that an example with full sequences adds to any tensor, or None if that is unknown."""
+    # Copies of one example take the same branches, so both passes create the same tensors.
+    example = _full_length_inputs(spec, 1)
     try:
-        two, three = (_tensor_sizes(spec, module, to_tensor, examples) for examples in (2, 3))
+        two, three = (_tensor_sizes(run, _repeat(spec, example, copies)) for copies in (2, 3))
     except ModelOptionsError:  # the module rejects these synthetic values
-        return math.inf
+        return None
+
     if len(two) != len(three):
-        return math.inf
+        return None
     return max(more - fewer for fewer, more in zip(two, three, strict=True))
 
 
-def _tensor_sizes(
-    spec: ModuleSpec, module: Any, to_tensor: Callable[[Any], Any], examples: int
-) -> list[int]:
-    torch, arrays = import_torch(), _full_length_inputs(spec, examples)
+def _repeat(spec: ModuleSpec, example: Arrays, copies: int) -> Arrays:
+    arrays = zip(example, spec.shared_inputs, strict=True)
+    return [array.repeat(1 if is_shared else copies, axis=0) for array, is_shared in arrays]
+
+
+def _tensor_sizes(run: Callable[[Arrays], object], arrays: Arrays) -> list[int]:
+    torch = import_torch()
     sizes = [array.size for array in arrays]
 
-    def record(func: Any, args: Sequence[Any], kwargs: Any) -> Any:
-        if "attention" in func.__name__:  # it scores all pairs, but does not return the scores
-            query, key, *_ = *args, *(kwargs[n] for n in ("query", "key") if n in kwargs)
-            sizes.append(query.shape[:-1].numel() * key.shape[:-1].numel() // examples)
-        result = func(*args, **kwargs)
+    def record(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        result = function(*args, **kwargs)
         parts = result if isinstance(result, tuple) else [result]
-        sizes.extend(part.numel() for part in parts if torch.is_tensor(part))
+        sizes.extend(_stored_values(part) for part in parts if torch.is_tensor(part))
+        sizes.append(_attention_scores(function.__name__, args, kwargs))
         return result
 
-    with torch.no_grad(), intercept_calls(record):
-        spec.logits(module, [*map(to_tensor, arrays)])
+    with intercept_calls(record):
+        run(arrays)
     return sizes
+
+
+def _stored_values(tensor: Any) -> int:
+    """Return the size of a tensor without the dimensions that expand() has added, which take no memory."""
+    if tensor.layout != import_torch().strided:
+        return int(tensor.numel())
+    dimensions = zip(tensor.shape, tensor.stride(), strict=True)
+    return math.prod(int(size) for size, stride in dimensions if stride)
+
+
+def _attention_scores(function: str, args: Sequence[Any], kwargs: dict[str, Any]) -> int:
+    """Return the number of scores that an attention function computes without returning them, or else 0."""
+    if function == "multi_head_attention_forward":
+        query, key, _, _, heads, *_ = args
+        return int(query.shape[:-1].numel() * len(key) * heads)
+    if function == "scaled_dot_product_attention":
+        named = dict(zip(("query", "key"), args, strict=False)) | kwargs
+        return int(named["query"].shape[:-1].numel() * named["key"].shape[-2])
+    return 0
 
 
 def _full_length_inputs(spec: ModuleSpec, examples: int) -> list[Any]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -22,32 +24,36 @@ from trilith.model.pytorch.device import allowed_threads, current_placement
 from trilith.model.pytorch.export import Runtime, inputs_by_name
 from trilith.model.pytorch.inputs import ModuleInputs, ModuleItems
 from trilith.model.pytorch.loss import ModuleLoss, Targets, warn_once
-from trilith.model.pytorch.memory import estimate_activation_bytes, values_per_example
+from trilith.model.pytorch.memory import estimate_activation_bytes, measure_chunk_size
 from trilith.model.pytorch.module import (
     ModuleSpec,
+    encodes_context,
     import_torch,
     persistent_buffers,
     seeded_rng,
 )
+from trilith.model.pytorch.parity import RuntimePair
 from trilith.model.pytorch.runtimes import get_runtime, onnx_graph, start_runtime, store_graph
 from trilith.model.pytorch.towers import Tower, build_towers
+from trilith.model.pytorch.untrainable import describe_untrainable
 from trilith.model.pytorch.variables import ModuleVariables
 from trilith.model.pytorch.weights import ModuleWeights
+from trilith.model.warm_up import is_warming_up
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from torch import nn
 
     from trilith.base.arrays import F32, I64
     from trilith.model.features import FeatureSpec
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
+    from trilith.model.pytorch.checked_runtime import CheckedRuntime
+    from trilith.model.pytorch.module import Arrays
 
 # The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
-# Self-attention takes memory for each pair of a sequence's entries, so inference runs in chunks with this many pairs.
-_MOST_PAIRS = 1 << 22
-# Each chunk is a pass over the layers. Longer sequences give small chunks, so the module's actual need is measured.
-_LONGEST_UNMEASURED = 64
 # With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
 
@@ -67,6 +73,20 @@ class _Trace(NamedTuple):
     logits: Any
     extras: Any
     loss: Any = None
+
+
+@dataclass
+class _Method:
+    """One way to run the module for inference: forward(), forward() with a shared context, or a tower.
+
+    run: Takes the input tensors and the keyword `is_synthetic`.
+    chunk_size: The examples of one pass, once that is measured.
+    """
+
+    spec: ModuleSpec
+    run: Callable[..., Any]
+    chunk_size: int | None = None
+    runtime: CheckedRuntime | None = None
 
 
 class ModuleModel:
@@ -91,14 +111,14 @@ class ModuleModel:
         self._recurrent = [
             m for m in self._module.modules() if isinstance(m, self._torch.nn.RNNBase)
         ]
-        # The ONNX runtimes, by whether they share the context.
-        self._runtimes: dict[bool, Runtime | None] = {}
+        self._unshared = self._forward_method(self._spec)
+        self._shared = self._forward_method(self._shared_spec) if self._shared_spec else None
+        self._tower_methods: dict[Tower, _Method] = {}
         self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
         self.loss_arguments = self._loss.arguments
         self.row_width, self.leading_zeros = 1 + spec.dim, 1
         self._arrays = InputArrays(self._spec)
         self._sampled_arrays: InputArrays | None = None
-        self._example_values: float | None = None
         self._pending: SavedForward[_Trace] = SavedForward()
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -119,6 +139,26 @@ class ModuleModel:
     def activation_bytes(self, examples: int) -> float:
         """Estimate the memory that a batch of this size keeps for its backward pass."""
         return estimate_activation_bytes(self._spec, examples)
+
+    def training_warnings(self) -> tuple[str, ...]:
+        """Return warnings about weights that can never train."""
+        return describe_untrainable(self._spec)
+
+    def copy_module(self, dense: Mapping[str, F32]) -> nn.Module:
+        """Return a new module in eval() mode, with a copy of these weights."""
+        module: nn.Module = self._spec.create_module()
+        tensors = [*module.parameters(), *persistent_buffers(module).values()]
+        for tensor, values in zip(tensors, self.variables.state_arrays(dense), strict=True):
+            tensor.detach().copy_(self._torch.tensor(values))
+
+        if encodes_context(module):
+            module.register_forward_pre_hook(_add_missing_context, with_kwargs=True)
+        return module
+
+    def copy_inputs(self, inputs: Inputs) -> ModuleInputs:
+        """Return the module's inputs for a batch, in memory of their own."""
+        [arrays] = self._arrays.chunks(inputs, inputs.batch.size)
+        return self._spec.inputs([*map(self._torch.tensor, arrays)], is_synthetic=False)
 
     def forward(self, inputs: Inputs) -> F32:
         """Return the logits. Any exception from the module is raised as ModelOptionsError."""
@@ -186,8 +226,19 @@ class ModuleModel:
     def vectors(self, tower: Tower, inputs: Inputs) -> F32:
         """Return the vectors of one of towers(). Raises ModelOptionsError."""
         state = self.variables.state_arrays(inputs.dense)
-        size = self._chunk_size(inputs.batch.size, state, tower.spec)
-        return self._evaluate(tower, tower.arrays.chunks(inputs, size), state)
+        method = self._tower_methods.setdefault(tower, _Method(tower.spec, tower))
+        chunks = tower.arrays.chunks(inputs, self._chunk_size(method, state))
+        return self._evaluate(method, state, chunks, is_synthetic=is_warming_up())
+
+    def verify_export(self, inputs: Inputs) -> None:
+        """Raise MismatchError unless the graph of to_onnx() matches PyTorch on a real batch and its variants."""
+        state = self.variables.state_arrays(inputs.dense)
+        session = Runtime(self._spec, onnx_graph(self._spec))
+        run_torch = partial(self._evaluate_chunk, self._unshared, state)
+        pair = RuntimePair(self._spec, run_torch, lambda arrays: session(arrays + state))
+
+        for arrays in self._arrays.chunks(inputs, self._chunk_size(self._unshared, state)):
+            pair.compare_with_all_variants(arrays, is_synthetic=False)
 
     def to_onnx(self, given: GraphInputs) -> Value:
         spec, dims = self._spec, self._spec.shapes.dims
@@ -232,7 +283,7 @@ class ModuleModel:
             self._weights.guard(),
             norms,
         ):
-            logits, extras = self._spec.outputs(self._module, tensors)
+            logits, extras = self._spec.outputs(self._module, tensors, is_synthetic=is_warming_up())
         if extras is not None and "extras" not in self.loss_arguments:
             advice = "To train on it, define loss(self, logits, labels, extras)"
             warn_once(f"{self._spec.path} returns a second result, which is ignored. {advice}")
@@ -259,7 +310,7 @@ class ModuleModel:
             [arrays] = self._sampled_arrays.chunks(sampled, sampled.batch.size)
             spec, tensors = self._sampled_arrays.spec, [*map(self._to_tensor, arrays)]
             leaves.extend(spec.enable_gradients(tensors))
-            return spec.inputs([tensor.clone() for tensor in tensors])
+            return spec.inputs([tensor.clone() for tensor in tensors], is_synthetic=is_warming_up())
 
         ids, sampled_ids = (of.lookups[item.table].inverse[item.name] for of in (inputs, sampled))
         ids, sampled_ids, log_q = map(self._to_tensor, (ids[rows], sampled_ids.copy(), items.log_q))
@@ -273,46 +324,64 @@ class ModuleModel:
     def _forward_inference(self, inputs: Inputs | Candidates, state: list[Any]) -> F32:
         if not len(inputs.numbers):
             return np.empty((0, self._spec.labels), np.float32)
-        if self._shared_spec and examples_agree(inputs, self._shared_spec):
+        if self._shared and examples_agree(inputs, self._shared.spec):
             try:
-                return self._predict(inputs, state, self._shared_spec)
+                return self._predict(inputs, state, self._shared)
             except ModelOptionsError as error:  # in a branch that the startup checks did not reach
                 place = self._spec.path + self._spec.locate(error.__cause__ or error)
                 warn_once(f"{place} cannot share the context of some requests, which are slower")
-        return self._predict(inputs, state, self._spec)
+        return self._predict(inputs, state, self._unshared)
 
-    def _predict(self, inputs: Inputs | Candidates, state: list[Any], spec: ModuleSpec) -> F32:
-        shares = spec.sharing is not None
-        if self._runtimes.get(shares) is None and self._options.served_by == "onnx":
-            self._runtimes[shares] = get_runtime(spec)
-        size = self._chunk_size(len(inputs.numbers), state, spec)
-        chunks = self._arrays.chunks(inputs, size, spec.context)
-        if runtime := self._runtimes.get(shares):
-            return np.concatenate([runtime(arrays + state) for arrays in chunks])
-        return self._evaluate(lambda tensors: spec.logits(self._module, tensors), chunks, state)
+    def _forward_method(self, spec: ModuleSpec) -> _Method:
+        return _Method(spec, partial(spec.logits, self._module))
 
-    def _evaluate(self, run: Callable[..., Any], chunks: Iterator[Any], state: list[Any]) -> F32:
+    def _predict(self, inputs: Inputs | Candidates, state: Arrays, method: _Method) -> F32:
+        if method.runtime is None and self._options.served_by == "onnx":
+            method.runtime = get_runtime(method.spec)
+        chunks = self._arrays.chunks(inputs, self._chunk_size(method, state), method.spec.context)
+
+        runtime = method.runtime
+        if runtime is None or runtime.is_rejected or is_warming_up():
+            return self._evaluate(method, state, chunks, is_synthetic=is_warming_up())
+
+        run_torch = partial(self._evaluate_chunk, method, state)
+        is_trained = self._weights.is_trained
+        return np.concatenate(
+            [runtime.predict(arrays, state, run_torch, is_trained) for arrays in chunks]
+        )
+
+    def _evaluate(
+        self, method: _Method, state: Arrays, chunks: Iterable[Arrays], *, is_synthetic: bool
+    ) -> F32:
+        """Run a method in PyTorch, and return the results of all chunks."""
         self._set_thread_count(1)
         self._load_state(state, training=False)
         with self._torch.no_grad(), self._weights.guard():
-            parts = [run([*map(self._to_tensor, own)]) for own in chunks]
+            parts = [
+                method.run([*map(self._to_tensor, arrays)], is_synthetic=is_synthetic)
+                for arrays in chunks
+            ]
         self._weights.release()
         return np.ascontiguousarray(np.concatenate([*map(_to_numpy, parts)]))
 
-    def _chunk_size(self, examples: int, state: list[Any], spec: ModuleSpec) -> int:
+    def _evaluate_chunk(
+        self, method: _Method, state: Arrays, arrays: Arrays, *, is_synthetic: bool
+    ) -> F32:
+        return self._evaluate(method, state, [arrays], is_synthetic=is_synthetic)
+
+    def _chunk_size(self, method: _Method, state: Arrays) -> int:
         """Return the number of examples to predict in one pass."""
-        sizes = (size for name, size in spec.shapes.histories.items() if name not in spec.context)
-        longest = max(sizes, default=1)
-        size = max(_MOST_PAIRS // longest**2, 2)
-        if examples <= size or longest <= _LONGEST_UNMEASURED:
-            return size
-        if self._example_values is None:
+        if method.chunk_size is None:
             self._set_thread_count(1)
             self._load_state(state, training=False)
-            with self._weights.guard():
-                self._example_values = values_per_example(self._spec, self._module, self._to_tensor)
+            with self._torch.no_grad(), self._weights.guard():
+                method.chunk_size = measure_chunk_size(
+                    method.spec,
+                    self._module,
+                    lambda arrays: method.run([*map(self._to_tensor, arrays)]),
+                )
             self._weights.release()
-        return max(size, int(_MOST_PAIRS / self._example_values))
+        return method.chunk_size
 
     def _load_state(self, state: Sequence[Any], *, training: bool) -> None:
         if any(layer.training != training for layer in (self._module, *self._recurrent)):
@@ -331,6 +400,15 @@ class ModuleModel:
         threads = allowed_threads(threads)
         if self._torch.get_num_threads() != threads:
             self._torch.set_num_threads(threads)
+
+
+def _add_missing_context(
+    module: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Turn module(x) into module(x, module.encode_context(x)). This is a forward pre-hook."""
+    if len(args) == 1 and not kwargs:
+        args = (*args, module.encode_context(*args))
+    return args, kwargs
 
 
 def _to_numpy(tensor: Any) -> Any:

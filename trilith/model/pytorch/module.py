@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from trilith.base.collector import exclude_imports_from_collections
 from trilith.model.columns.computed import conflicting_source_path, import_function
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
 
     from trilith.model.features import FeatureLayout, FidField
+
+# A module's inputs as a flat list (see ModuleSpec), or its parameters and buffers.
+Arrays = list[NDArray[Any]]
 
 # PyTorch has one global random generator per process and device.
 _chance = threading.RLock()
@@ -191,7 +195,7 @@ class ModuleSpec:
                 self.logits(module, [*map(torch.from_numpy, self.synthetic_inputs(3, empty=()))])
         return module
 
-    def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
+    def inputs(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> ModuleInputs:
         flat, linear, dense, *lists = tensors
         spans, shapes = self.layout.dense_slices, self.shapes
         end = 2 * len(shapes.histories)
@@ -208,7 +212,9 @@ class ModuleSpec:
             lengths=lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
             vectors={name: dense[:, spans[name]] for name in shapes.vectors},
         )
-        x.flat, x.shapes = flat, shapes
+        x.flat = flat
+        x.shapes = shapes
+        x.is_synthetic = is_synthetic
         x.weights = dict(zip(self.weighted, lists[end:], strict=True))
         return x
 
@@ -217,11 +223,14 @@ class ModuleSpec:
         histories = tensors[3::2][: len(self.history_fields)]
         return [tensor.requires_grad_() for tensor in (*tensors[:2], *histories)]
 
-    def call(self, module: Any, tensors: Sequence[Any]) -> tuple[Any, Any]:
+    def call(
+        self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
+    ) -> tuple[Any, Any]:
         """Run the module without checks, and return its logits and any extra output for its loss."""
         contexts = []
         if encodes_context(module):
-            x = ContextInputs(self.inputs([t[:1] for t in tensors] if self.sharing else tensors))
+            rows = [tensor[:1] for tensor in tensors] if self.sharing else tensors
+            x = ContextInputs(self.inputs(rows, is_synthetic=is_synthetic))
             contexts = [module.encode_context(x)]
             if self.sharing:
                 if others := x.read - self.context:
@@ -230,14 +239,16 @@ class ModuleSpec:
                     )
                 contexts = self.sharing.repeat(contexts, tensors[0].shape[0])
                 tensors = max(self.sharing, Sharing.EXPAND).repeat(tensors, tensors[0].shape[0])
-        output = module(self.inputs(tensors), *contexts)
+        output = module(self.inputs(tensors, is_synthetic=is_synthetic), *contexts)
         return output if isinstance(output, tuple) and len(output) == 2 else (output, None)
 
-    def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
+    def logits(self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True) -> Any:
         """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
-        return self.outputs(module, tensors)[0]
+        return self.outputs(module, tensors, is_synthetic=is_synthetic)[0]
 
-    def outputs(self, module: Any, tensors: Sequence[Any]) -> tuple[Any, Any]:
+    def outputs(
+        self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
+    ) -> tuple[Any, Any]:
         """Return logits(), and the module's extra output."""
         torch, size = import_torch(), len(tensors[0])
         if size == 1:  # squeeze() would remove the batch dimension
@@ -245,7 +256,7 @@ class ModuleSpec:
         # The module may write into its inputs, which autograd forbids for a leaf.
         tensors = [_as_non_leaf(tensor) if tensor.requires_grad else tensor for tensor in tensors]
         with self.translate_errors("failed"):
-            found, extras = self.call(module, tensors)
+            found, extras = self.call(module, tensors, is_synthetic=is_synthetic)
         n = len(tensors[0])
         shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
         wanted = [n] if self.labels == 1 else [n, self.labels]
@@ -299,8 +310,11 @@ class ModuleSpec:
 
     def locate(self, error: BaseException) -> str:
         """Return " at FILE:LINE" for the module's last line in a traceback, or "" if it has none."""
+        return self.locate_in(traceback.extract_tb(error.__traceback__))
+
+    def locate_in(self, frames: traceback.StackSummary) -> str:
+        """Return the result of locate() for a call stack."""
         file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
-        frames = traceback.extract_tb(error.__traceback__)
         lines = [frame.lineno for frame in frames if frame.filename.endswith(os.sep + file)]
         return f" at {file}:{lines[-1]}" if lines else ""
 
@@ -324,11 +338,16 @@ def _alias_function() -> Any:
     return Alias
 
 
+def uncompiled(module: Any) -> Any:
+    """Return the module that torch.compile() has wrapped, or else the module itself."""
+    return module._modules.get("_orig_mod", module)  # noqa: SLF001  # the prefix of its state_dict()
+
+
 def encodes_context(module: Any) -> bool:
     """Return whether a module has encode_context(), and a forward() that takes its result."""
     if not hasattr(module, "encode_context"):
         return False
-    second = [*inspect.signature(module.forward).parameters.values()][1:2]
+    second = [*inspect.signature(uncompiled(module).forward).parameters.values()][1:2]
     positional = (p for p in second if p.kind <= p.POSITIONAL_OR_KEYWORD)
     return any(p.name == "context" or p.default is p.empty for p in positional)
 

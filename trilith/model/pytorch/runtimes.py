@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.system import has_memory_files, memory_file
 from trilith.model.errors import ModelError
+from trilith.model.pytorch.checked_runtime import FALLBACK, CheckedRuntime
 from trilith.model.pytorch.export import Runtime, export_in_subprocess, verify_graph
 from trilith.model.pytorch.fingerprint import graph_key
 from trilith.ps.store.graphs import StoredGraphs
@@ -28,19 +29,18 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # An export takes over ten CPU seconds and saves about a millisecond per batch, so a brief run never repays it.
-# It starts after this many batches in PyTorch. The later counts retry an export that was killed.
+# It starts after this many batches in PyTorch. The later counts retry after a transient error.
 _EXPORT_AT_BATCHES = (1_000, 10_000, 100_000)
-_FALLBACK = "%s. Serving with PyTorch, which is slower for small modules"
 # The store URL of each server that runs in this process. A fork server has none, and so starts no threads.
 _stores: list[str | None] = []
 _modules: dict[ModuleSpec, _ServedModule] = {}
 
 
 class _ServedModule:
-    """The state of one graph in a process. `runtime` is None while PyTorch serves."""
+    """The state of one graph in a process. `runtime` is None until the graph is loaded."""
 
     def __init__(self, spec: ModuleSpec) -> None:
-        self.runtime: Runtime | None = None
+        self.runtime: CheckedRuntime | None = None
         self.batches = itertools.count(1)
         self._spec, self._key = spec, graph_key(spec)
         self._is_settled = False
@@ -55,14 +55,13 @@ class _ServedModule:
                 return
             try:
                 result = self._find_graph(store, may_export=may_export)
-                self._is_settled = result is not None
                 if isinstance(result, bytes):
-                    self.runtime = Runtime(self._spec, result)
-                    logger.info("%s is now served by ONNX Runtime", self._spec.path)
+                    self.runtime = CheckedRuntime(self._spec, Runtime(self._spec, result))
                 elif result is not None:
-                    logger.warning(_FALLBACK, result)
-            except (ModelError, OSError) as error:
-                logger.warning(_FALLBACK, error)
+                    logger.warning(FALLBACK, result)
+                self._is_settled = result is not None
+            except (ModelError, OSError, MemoryError) as error:
+                logger.warning(FALLBACK, str(error) or type(error).__name__)
 
     def _find_graph(self, store: str | None, *, may_export: bool) -> bytes | str | None:
         """Return the graph, the reason that the module has none, or None if it has not been exported."""
@@ -108,10 +107,10 @@ def start_runtime(spec: ModuleSpec) -> None:
         try:
             _modules.setdefault(spec, _ServedModule(spec))
         except (ModelError, OSError) as error:
-            logger.warning(_FALLBACK, error)
+            logger.warning(FALLBACK, error)
 
 
-def get_runtime(spec: ModuleSpec) -> Runtime | None:
+def get_runtime(spec: ModuleSpec) -> CheckedRuntime | None:
     """Return the runtime for a module's next batch, or None if PyTorch must run it. Never waits."""
     if (module := _modules.get(spec)) is None:
         return None

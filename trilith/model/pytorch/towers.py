@@ -44,12 +44,13 @@ class Tower:
         self.arrays = InputArrays(spec).restricted_to(allowed)
         self.spec = self.arrays.spec
 
-    def __call__(self, tensors: Sequence[Any]) -> Any:
+    def __call__(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> Any:
         """Return the vectors of a batch. Raises ModelOptionsError."""
         torch, method, n = import_torch(), self._method, len(tensors[0])
         if n == 1:  # squeeze() would remove the batch dimension
-            return self([torch.cat([tensor, tensor]) for tensor in tensors])[:1]
-        x = ContextInputs(self.spec.inputs(tensors), method)
+            doubled = [torch.cat([tensor, tensor]) for tensor in tensors]
+            return self(doubled, is_synthetic=is_synthetic)[:1]
+        x = ContextInputs(self.spec.inputs(tensors, is_synthetic=is_synthetic), method)
         with self.spec.translate_errors(f"failed in {method}()"), torch.no_grad():
             vectors = getattr(self._module, method)(x)
         if others := x.read - self._allowed:

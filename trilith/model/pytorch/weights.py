@@ -69,6 +69,18 @@ class ModuleWeights:
         """Set the parameters, in the order of `initial`. The arrays must not change until release()."""
         self._set_parameters(zip(self._parameters, arrays, strict=True))
 
+    def is_trained(self, arrays: Sequence[F32]) -> bool:
+        """Return whether some trainable parameter differs from its initial value, or the module has none.
+
+        arrays: Begins with the parameters, in the order of `initial`.
+        """
+        values = dict(zip(self.initial, arrays, strict=False))
+        trainable = [
+            name for name, parameter in self._parameters.items() if parameter.requires_grad
+        ]
+        is_initial = all(np.array_equal(values[name], self.initial[name]) for name in trainable)
+        return not (trainable and is_initial)
+
     def release(self) -> None:
         """Drop the references to the loaded arrays."""
         self._set_parameters((name, self.initial[name]) for name in self._borrowed)

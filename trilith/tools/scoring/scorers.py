@@ -14,10 +14,14 @@ from trilith.serving.predict.inputs import input_fields
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.job.model_spec import ModelSpec
+    from trilith.model.batch import Batch
     from trilith.serving.client import PredictClient
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.prediction import Prediction
     from trilith.tools.scoring.records import ScoringExamples
+
+# One prediction has at most about this many IDs and numbers. Their embeddings then take 64 MB at a size of 64.
+_VALUES_AT_ONCE = 1 << 18
 
 
 class Scorer(Protocol):
@@ -43,7 +47,18 @@ class StoredScorer:
         self._predictor = predictor
 
     def score(self, examples: ScoringExamples) -> F32:
-        self.last = self._predictor.predict_examples(examples.batch, examples.slates)
+        batch = self._predictor.enrich_batch(examples.batch, examples.slates)
+        size = max(_VALUES_AT_ONCE // max(self._predictor.spec.layout.values_per_example, 1), 1)
+        if batch.size <= size:
+            return self._score_batch(batch)
+
+        parts = (
+            slice(begin, min(begin + size, batch.size)) for begin in range(0, batch.size, size)
+        )
+        return np.concatenate([self._score_batch(batch.slice(part, ())) for part in parts])
+
+    def _score_batch(self, batch: Batch) -> F32:
+        self.last = self._predictor.predict_batch(batch)
         return _response_scores(self.last)
 
 
