@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.ps.store.description import ModelDescription
@@ -17,17 +17,40 @@ _ADVICE = (
 )
 
 
+class AxisMatch(NamedTuple):
+    """Indexes along an axis of the job's variable, and the stored indexes whose values they take."""
+
+    new: I64
+    stored: I64
+
+    def is_in_place(self, size: int) -> bool:
+        """Return whether all indexes of a new axis of this size keep their stored values."""
+        return len(self.new) == size and bool((self.new == self.stored).all())
+
+
+class AxisIndexes(NamedTuple):
+    """Some indexes along one axis of a variable."""
+
+    axis: int
+    indexes: I64
+
+
 class Move(NamedTuple):
     """The origin of one variable's values.
 
-    source: The stored variable, or None for a new one. axes: The matching new and stored indexes of each axis.
-    zeroed: The axes and indexes of the new weights that start at zero. initial: A buffer's initial value.
+    source: The stored variable, or None for a new one.
+    axes: The matching indexes of each axis.
+    zeroed: The new weights that start at zero.
+    initial: Values that replace the variable's own initial values.
     """
 
     source: str | None
-    axes: list[tuple[I64, I64]]
-    zeroed: list[tuple[int, I64]]
-    initial: Any = None
+    axes: Sequence[AxisMatch]
+    zeroed: Sequence[AxisIndexes] = ()
+    initial: F32 | None = None
+
+
+FRESH = Move(source=None, axes=())
 
 
 class ModuleChange(NamedTuple):

@@ -13,7 +13,8 @@ from tests.seeds import seed_of
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.spec_builder import build_spec
-from trilith.model.pytorch.changes.trace import Trace
+from trilith.model.pytorch.changes.interpreter import run_trace
+from trilith.model.pytorch.changes.trace import Step, Trace
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames
@@ -280,7 +281,7 @@ def test_other_activations_leave_the_weights_in_place(tmp_path, edit) -> None:
 def test_an_operator_that_pytorch_no_longer_has_leaves_the_weights_in_place(tmp_path) -> None:
     old = Version(tmp_path, "PerFeature")
     trace = Trace.decode(old.description.trace)
-    trace.steps[0][0] = "aten.retired.default"
+    trace.steps[0] = trace.steps[0]._replace(operator="aten.retired.default")
     old.description = replace(old.description, trace=trace.encode())
     old.change().assert_predicts_as_before()
     assert "cannot be replayed" in old.change(REPLACED).problems
@@ -289,4 +290,4 @@ def test_an_operator_that_pytorch_no_longer_has_leaves_the_weights_in_place(tmp_
 @pytest.mark.parametrize("name", ["load_library", "aten.from_file.default", "aten.save.default"])
 def test_only_tensor_operations_are_replayed(name) -> None:
     with pytest.raises(ValueError, match="tensor operations"):
-        Trace([], {}, [[name, [], {}]], 0, {}, is_approximate=False).replay([], {})
+        run_trace(Trace([], {}, [Step(name, [], {})], 0, {}), [], {})

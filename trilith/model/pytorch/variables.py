@@ -13,11 +13,12 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.features import FidField
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.pytorch.changes.planner import plan_change
-from trilith.model.pytorch.changes.trace import Trace, record_trace
+from trilith.model.pytorch.changes.recording import record_trace
+from trilith.model.pytorch.changes.trace import Trace, is_same_trace
 from trilith.ps.features import renamed_features
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.module_change import ModuleChange, Move
+from trilith.ps.store.module_change import AxisMatch, ModuleChange, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -85,7 +86,11 @@ def _plan_variables(
 ) -> ModuleChange:
     """Return how to convert the stored variables of a module for the job, whose variables have the shapes `now`."""
     before = _module_shapes(stored)
-    is_same = stored.trace == job.trace if stored.trace else _features(stored) == _features(job)
+    is_same = (
+        is_same_trace(stored.trace, job.trace)
+        if stored.trace
+        else _features(stored) == _features(job)
+    )
     is_same &= before in (now, _module_shapes(job))  # the warm-up saves only one shard
     if not before or (is_same and set(reset).isdisjoint(_features(job))):
         return ModuleChange()
@@ -114,7 +119,7 @@ def _plan_variables(
                 for side, shape in zip(zip(*axes, strict=True), shapes, strict=True)
             )
             initial = np.append(np.float32(0), buffers[name.removeprefix(BUFFER)])
-            moves[name] = Move(source, [(into, out_of)], [], initial)
+            moves[name] = Move(source, [AxisMatch(into, out_of)], [], initial)
         else:
             moves[name] = Move(source, axes, zeroed if may_zero else [])
     groups = {
@@ -136,18 +141,18 @@ def _stored_trace(
     trace = Trace.decode(stored.trace) if stored.trace else None
     if trace and new.declared.keys() <= trace.declared.keys():
         return trace
-    shapes = {name: [*shape] for name, shape in _module_shapes(stored).items()}
+    shapes = _module_shapes(stored)
     parameters = {name: shape for name, shape in shapes.items() if not name.startswith(BUFFER)}
     with suppress(ModelOptionsError):  # the code may need a new feature
         rebuilt = Trace.decode(record_trace(_with_stored_features(spec, stored, job)))
         built = {
-            n: shape or [1] for n, shape in rebuilt.variables.items() if not n.startswith(BUFFER)
+            n: shape or (1,) for n, shape in rebuilt.variables.items() if not n.startswith(BUFFER)
         }
         if built == parameters and rebuilt.variables.keys() <= shapes.keys():
-            return trace._replace(declared=rebuilt.declared) if trace else rebuilt
+            return replace(trace, declared=rebuilt.declared) if trace else rebuilt
     for name in shapes.keys() & new.variables.keys() - parameters.keys():
-        is_same = shapes[name] == [1 + np.prod(new.variables[name])]
-        parameters[name] = new.variables[name] if is_same else [shapes[name][0] - 1]
+        is_same = shapes[name] == (1 + np.prod(new.variables[name]),)
+        parameters[name] = new.variables[name] if is_same else (shapes[name][0] - 1,)
     inputs = new.inputs if _features(stored) == _features(job) else []
     return trace or Trace(inputs, parameters, [], 0, {}, is_approximate=False)
 
