@@ -12,12 +12,12 @@ from __future__ import annotations
 import logging
 import math
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
-from trilith.ps.optimizers.kernels.quantiles import BLOCK, write_samples
+from trilith.ps.optimizers.kernels.quantiles import BLOCK, MISSING, write_samples
 from trilith.ps.optimizers.kernels.stacking import (
     INPUT,
     INPUTS,
@@ -37,7 +37,7 @@ from trilith.ps.optimizers.links import Link, LinkLoss
 from trilith.ps.optimizers.spec import SampleMerger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64
 
@@ -157,6 +157,41 @@ class StackedRegression(SampleMerger):
     def failure_count(self, weights: F32) -> int:
         return int(weights[_FAILURES])
 
+    def adopt(
+        self, weights: F32, state: F32, inputs: int, sources: Sequence[int | None]
+    ) -> tuple[F32, F32]:
+        """Return the weights and state that continue a stored regression whose inputs differ.
+
+        inputs: The number of stored inputs.
+        sources: The stored index of each of this regression's inputs, or None for a new one.
+        """
+        # This maps each stored row that is kept to its new row.
+        rows = {INTERCEPT: INTERCEPT, LOGIT: LOGIT}
+        rows |= {INPUTS + old: INPUTS + new for new, old in enumerate(sources) if old is not None}
+
+        adopted = np.zeros(self.shape, np.float32)
+        adopted[[*rows.values()]] = weights[[*rows]]
+        without_term = [INPUTS + at for at in range(self.inputs) if at not in self.linear]
+        adopted[without_term, WEIGHT] = 0
+
+        stumps = range(INPUTS + inputs, len(weights))
+        usable = [row for row in stumps if int(weights[row, INPUT]) - INPUTS in sources]
+        usable.sort(key=lambda row: -abs(weights[row, WEIGHT]))
+        for new, old in enumerate(usable[: self.stumps], INPUTS + self.inputs):
+            adopted[new] = weights[old]
+            adopted[new, INPUT] = rows[int(weights[old, INPUT])]
+            rows[old] = new
+
+        # A checkpoint does not list the linear inputs. All inputs of a removed label are linear, unless the limit on
+        # linear terms applies. If the size of the state contradicts this, the sums restart.
+        linear = tuple(at for at in range(inputs) if rows.get(INPUTS + at) not in without_term)
+        stored = replace(self, inputs=inputs, linear=linear, stumps=len(stumps), slopes=())
+        adopted_state = np.zeros(self.state_width(0), np.float32)
+        if stored.state_width(0) == len(state):
+            fit = _RegressionFit(self, adopted, adopted_state)
+            fit.copy_state(_RegressionFit(stored, weights, state), rows)
+        return adopted, adopted_state
+
 
 def examples_until_update(state: F32, link: Link) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
@@ -219,6 +254,23 @@ class _RegressionFit:
         n = len(self._rows)
         self._target_moments = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
+        self._buffer = state[-(1 + INPUTS + spec.inputs) * BUFFERED :].reshape(-1, BUFFERED)
+
+    def copy_state(self, other: _RegressionFit, rows: Mapping[int, int]) -> None:
+        """Copy the sums and buffered examples of another regression. `rows` maps its rows to those of this one."""
+        own_terms = {row: term for term, row in enumerate(self._rows.tolist())}
+        old = [term for term, row in enumerate(other._rows.tolist()) if row in rows]
+        new = [own_terms[rows[row]] for row in other._rows[old].tolist()]
+
+        self._state[:_HEAD] = other._state[:_HEAD]
+        self._target_moments[new] = other._target_moments[old]
+        self._moments[np.ix_(new, new)] = other._moments[np.ix_(old, old)]
+
+        self._buffer[:] = MISSING
+        self._buffer[_IMPORTANCE] = other._buffer[_IMPORTANCE]
+        for row, values in enumerate(other._buffer[1:]):
+            if row in rows:
+                self._buffer[1 + rows[row]] = values
 
     def _centered_terms(self, buffer: F32, begin: int, end: int) -> tuple[F32, F32]:
         """Return the centered terms of some examples (float32[terms, n]), and the corrections of their logits."""

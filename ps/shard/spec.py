@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.features import Features
+    from trilith.ps.labels import LabelTarget
     from trilith.ps.table import TableSpec
 
 
@@ -26,6 +27,7 @@ class ShardSpec:
     memory_bytes: The limit for all rows. evicts: Whether all tables evict at that limit (ps.table.budget).
     trace, revision, plan_change: Set for a PyTorch module; see ModelDescription.
     definition: The job keys that define the model; see ModelDescription.
+    labels, label_targets: The predicted labels; see ModelDescription.
     """
 
     model: str
@@ -41,6 +43,8 @@ class ShardSpec:
     revision: int = 0
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
     definition: bytes = field(default=b"", compare=False, repr=False)
+    labels: tuple[str, ...] | None = field(default=None, repr=False)
+    label_targets: tuple[LabelTarget, ...] = field(default=(), repr=False)
 
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]

@@ -19,6 +19,8 @@ from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
 from trilith.ps.state.legacy import parse_counter_settings
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import F32, F64, I64, U32
     from trilith.ps.features import Features
     from trilith.ps.kernels.counters import CounterLayout
@@ -87,6 +89,20 @@ class WindowedCounters(MergeRule):
     def window_ticks(self) -> I64:
         """The length of each sliding window, as a number of two-second time buckets."""
         return np.array(self.windows_s, np.int64) // TICK_S
+
+    def columns_of(self, outcomes: Sequence[int | None]) -> tuple[int | None, ...]:
+        """Return the columns that form a row with only these outcomes, in this order. None is a new outcome."""
+        layout = self.layout
+        columns: list[int | None] = [*range(TIMES)]
+        columns += [None if outcome is None else TIMES + outcome for outcome in outcomes]
+        columns += range(layout.mark_at, layout.counts_at)
+
+        cells = [*outcomes, *range(self.outcomes, layout.pairs)]
+        for window in range(layout.windows):
+            start = layout.counts_at + 2 * window * layout.pairs
+            for cell in cells:
+                columns += [None if cell is None else start + 2 * cell + pane for pane in (0, 1)]
+        return (*columns, *range(layout.order_at, layout.width))
 
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.kernels.counters import add_counters

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
+from trilith.ps.store.label_plan import label_advice, plan_labels
 from trilith.ps.store.migration import migrate_dense_description, migrate_table
 from trilith.ps.store.module_change import module_change
 
@@ -30,7 +31,7 @@ def find_incompatibilities(
     """Return one sentence for each reason that a job cannot use a store's rows.
 
     A job may change TTLs, admission, learning rates and optimizer settings, add features, slots, tables and
-    dense variables, and remove or reorder features.
+    dense variables, and remove or reorder features. It may also add, remove, rename and reorder labels.
     reset: Features, tables, slots (TABLE.SLOT) and dense variables that start empty, and so may differ
         freely.
     """
@@ -47,7 +48,8 @@ def find_incompatibilities(
     # Do not report the consequences of a changed feature separately.
     without_changed = {*reset, *changed}
     dropped = expand_reset_names(stored, without_changed)
-    for name, table in sorted(stored.tables.items()):
+    relabeled = plan_labels(stored, job, reset).result
+    for name, table in sorted(relabeled.tables.items()):
         if name in reset or filter_name_tables([name]):  # see dropped_raw_id_slots()
             continue
         if name not in job.tables:
@@ -69,7 +71,7 @@ def find_incompatibilities(
         ]
     names = PartNames(stored.features, job.features, without_changed)
     outdated = dropped_regressions(
-        stored, {name: variable.parts for name, variable in job.dense.items()}
+        relabeled, {name: variable.parts for name, variable in job.dense.items()}
     )
     change = module_change(stored, job, without_changed)
     found += change.problems()
@@ -77,7 +79,7 @@ def find_incompatibilities(
         if move.source:
             rules = "optimizer", job.dense[name].optimizer, stored.dense[move.source].optimizer
             found += [f"dense variable {name}: {how}" for how in _describe_mismatches(rules)]
-    for name, variable in sorted(stored.dense.items()):
+    for name, variable in sorted(relabeled.dense.items()):
         if name in reset or name in outdated or name in change.replaced:
             continue
         if name not in job.dense:
@@ -85,7 +87,7 @@ def find_incompatibilities(
             continue
         before, now = migrate_dense_description(name, variable), job.dense[name]
         found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
-    return found
+    return [*label_advice(stored, job), *found] if found else []
 
 
 def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:

@@ -16,12 +16,12 @@ import numpy as np
 
 from trilith.ps.features import renamed_features
 from trilith.ps.store.migration import migrate_dense_description
-from trilith.ps.store.module_change import ModuleChange, Move
+from trilith.ps.store.module_change import AxisMatch, ModuleChange, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32
     from trilith.ps.block.block import DenseDelta
     from trilith.ps.dense.spec import DenseSpec, Parts
     from trilith.ps.features import Features
@@ -54,10 +54,6 @@ class PartNames:
         if feature in self._reset:
             return None
         return f"{made}{tab}{self._names.get(feature, feature)}"
-
-
-# For one axis, indexes into the job's variable and the matching indexes into the stored one.
-_Axis = tuple["I64", "I64"]
 
 
 class DenseFit:
@@ -94,6 +90,12 @@ class DenseFit:
     def changed_variables(self) -> frozenset[str]:
         """The names of the variables that need to be adapted."""
         return frozenset(self._fits)
+
+    @property
+    def renamed_variables(self) -> frozenset[str]:
+        """The names of the variables that take the values of a stored variable with another name."""
+        sources = {name: move.source for name, (_, move) in self._fits.items()}
+        return frozenset(name for name, source in sources.items() if source not in (None, name))
 
     def convert(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
         """Return stored variables in the job's layout. A changed module needs all of its variables at once."""
@@ -165,7 +167,7 @@ def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: Part
 
 def _axis_mappings(
     stored: DenseDescription, job: DenseSpec | DenseDescription, names: PartNames
-) -> list[_Axis] | None:
+) -> list[AxisMatch] | None:
     """Return the index mapping of each axis, or None if the variable cannot be adapted."""
     if len(stored.shape) != len(job.shape):
         return None
@@ -177,7 +179,7 @@ def _axis_mappings(
         if before is None or parts is None:
             if extent_before != extent:
                 return None
-            axes.append((np.arange(extent), np.arange(extent)))
+            axes.append(AxisMatch(np.arange(extent), np.arange(extent)))
             continue
         axis = _match_axis(before, parts, names)
         if axis is None:
@@ -186,7 +188,7 @@ def _axis_mappings(
     return axes
 
 
-def _match_axis(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
+def _match_axis(stored: Parts, job: Parts, names: PartNames) -> AxisMatch | None:
     """Return the new and old indexes of the features in both layouts, or None if incompatible."""
     before = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
     into, out_of = [], []
@@ -201,7 +203,7 @@ def _match_axis(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
         out_of.append(np.arange(old_begin, old_begin + extent))
     if not into:
         return None
-    return np.concatenate(into), np.concatenate(out_of)
+    return AxisMatch(np.concatenate(into), np.concatenate(out_of))
 
 
 def _with_start_offsets(parts: Parts) -> Iterator[tuple[str, int, int]]:
@@ -211,7 +213,7 @@ def _with_start_offsets(parts: Parts) -> Iterator[tuple[str, int, int]]:
         begin += extent
 
 
-def _is_identity_mapping(extent_before: int, extent: int, axis: _Axis) -> bool:
+def _is_identity_mapping(extent_before: int, extent: int, axis: AxisMatch) -> bool:
     every = np.arange(extent)
     return extent_before == extent and all(np.array_equal(side, every) for side in axis)
 

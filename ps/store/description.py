@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.dense.spec import Parts
     from trilith.ps.features import Features
+    from trilith.ps.labels import LabelTarget
     from trilith.ps.optimizers.initializers import Initializer
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -65,6 +66,8 @@ class ModelDescription:
     trace: The operations of a PyTorch module. revision: The number of edits to its code that moved weights.
     definition: The job keys that define the model (job.recipe.definition), as compressed JSON. Empty in stores
         that predate this field.
+    labels: The names of the predicted labels, in output order. None if they are unknown.
+    label_targets: The quantity that each of those labels predicts. Empty if only their names are known.
     plan_change: Compares a stored module with this one. Only a job's own description has it.
     """
 
@@ -76,6 +79,8 @@ class ModelDescription:
     trace: bytes = field(default=b"", repr=False)
     revision: int = 0
     definition: bytes = field(default=b"", repr=False)
+    labels: tuple[str, ...] | None = None
+    label_targets: tuple[LabelTarget, ...] = ()
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
 
     def __getstate__(self) -> list[Any]:
@@ -83,6 +88,14 @@ class ModelDescription:
 
     def __setstate__(self, state: Sequence[Any]) -> None:
         ModelDescription.__init__(self, *state)  # the pickles of earlier releases have fewer fields
+
+    @property
+    def has_several_labels(self) -> bool:
+        return self.labels is not None and len(self.labels) > 1
+
+    @property
+    def targets_by_label(self) -> dict[str, LabelTarget]:
+        return dict(zip(self.labels or (), self.label_targets, strict=False))
 
     @property
     def state_tables(self) -> set[str]:
@@ -123,6 +136,8 @@ def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
         trace=specs[0].trace,
         revision=specs[0].revision,
         definition=specs[0].definition,
+        labels=specs[0].labels,
+        label_targets=specs[0].label_targets,
         plan_change=specs[0].plan_change,
     )
 

@@ -6,7 +6,7 @@ named manifest. Both are stored as records (ps.store.envelope) with their fields
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import repeat
 from operator import itemgetter, lt
 from typing import TYPE_CHECKING
@@ -15,6 +15,7 @@ from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.fields import FieldReader
 from trilith.ps.features import FeatureDescription
+from trilith.ps.labels import LabelTarget
 from trilith.ps.store.description import (
     DenseDescription,
     ModelDescription,
@@ -22,6 +23,7 @@ from trilith.ps.store.description import (
     row_bytes,
 )
 from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.legacy_labels import with_recovered_labels
 from trilith.ps.store.names import parse_cursor, parse_snapshot
 
 if TYPE_CHECKING:
@@ -39,6 +41,7 @@ _FIELDS_BEFORE_FEATURES = 3
 _FIELDS_BEFORE_RECIPE = 4
 _FIELDS_BEFORE_TRACE = 5
 _FIELDS_BEFORE_DEFINITION = 7
+_FIELDS_BEFORE_LABELS = 8
 # Longer than any real chain, and small enough that a corrupt file cannot exhaust memory.
 _MOST_BLOCKS = 1 << 20
 
@@ -175,7 +178,7 @@ def manifest_to_fields(manifest: Manifest) -> list[object]:
 def manifest_from_fields(payload: object, name: str) -> Manifest:
     """Build a manifest from the output of manifest_to_fields(). Raises CorruptFileError."""
     fields = FieldReader(name, payload, "manifest", 14)
-    return Manifest(
+    manifest = Manifest(
         at=fields.read_cursor(),
         model=fields.read_str(),
         description=_read_description(fields.read_nested("description")),
@@ -193,6 +196,8 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         },
         worker=fields.read_bytes(),
     )
+    description = with_recovered_labels(manifest.description, manifest.worker)
+    return replace(manifest, description=description)
 
 
 def _description_fields(description: ModelDescription) -> list[object]:
@@ -225,11 +230,15 @@ def _later_description_fields(description: ModelDescription) -> list[object]:
     """Serialize the fields that follow the features, up to the last one that is set."""
     if description.recipe is None:
         return []
+
+    with_trace: list[object] = [description.recipe, description.trace, description.revision]
+    if description.labels is not None:
+        names = [[name] for name in description.labels]
+        targets = [list(target) for target in description.label_targets]
+        return [*with_trace, description.definition, names, targets]
     if description.definition:
-        return [description.recipe, description.trace, description.revision, description.definition]
-    if description.trace:
-        return [description.recipe, description.trace, description.revision]
-    return [description.recipe]
+        return [*with_trace, description.definition]
+    return with_trace if description.trace else [description.recipe]
 
 
 def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
@@ -254,6 +263,7 @@ def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
 def _read_description(fields: FieldReader) -> ModelDescription:
     """Parse a model description. Early ones have no features, and their dense variables have no parts."""
     is_named = fields.length > _FIELDS_BEFORE_FEATURES
+    has_labels = fields.length > _FIELDS_BEFORE_LABELS
     return ModelDescription(
         seed=fields.read_int(least=-(1 << 63), most=(1 << 64) - 1),
         tables={
@@ -275,6 +285,24 @@ def _read_description(fields: FieldReader) -> ModelDescription:
         trace=fields.read_bytes() if fields.length > _FIELDS_BEFORE_TRACE else b"",
         revision=fields.read_int() if fields.length > _FIELDS_BEFORE_TRACE else 0,
         definition=fields.read_bytes() if fields.length > _FIELDS_BEFORE_DEFINITION else b"",
+        labels=_read_label_names(fields) if has_labels else None,
+        label_targets=_read_label_targets(fields) if has_labels else (),
+    )
+
+
+def _read_label_names(fields: FieldReader) -> tuple[str, ...]:
+    return tuple(label.read_str() for label in fields.read_entries("label", 1))
+
+
+def _read_label_targets(fields: FieldReader) -> tuple[LabelTarget, ...]:
+    return tuple(
+        LabelTarget(
+            column=target.read_optional_str(),
+            positive_if=target.read_optional_str(),
+            loss=target.read_str(),
+            given=target.read_optional_str(),
+        )
+        for target in fields.read_entries("label target", 4)
     )
 
 

@@ -2,7 +2,7 @@
 
 Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
 adapted (ps.store.dense_fit) and split again across shards (ps.dense.slices). Old tables are migrated
-(ps.store.migration).
+(ps.store.migration). Before dense variables are adapted, they and the rows follow their labels (ps.store.label_plan).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from trilith.ps.store.compatibility import (
 )
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.label_plan import plan_labels
 from trilith.ps.store.migration import migrate_table, pad_rows
 from trilith.ps.store.module_change import module_change
 from trilith.ps.store.rows import select_rows
@@ -30,9 +31,11 @@ from trilith.ps.store.rows import select_rows
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    from trilith.ps.block.block import Block, TableDelta
+    from trilith.ps.block.block import Block, DenseDelta, TableDelta
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import ModelDescription
+    from trilith.ps.store.label_fit import LabelFit
+    from trilith.ps.store.label_plan import LabelPlan
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.table.spec import TableSpec
 
@@ -52,6 +55,7 @@ class ResetFilter:
         widths: Mapping[str, int] | None = None,
         renewed: Iterable[TableSpec] = (),
         seed: int = 0,
+        labels: LabelFit | None = None,
     ) -> None:
         """Create a filter that drops the tables, slots and dense variables in `names`.
 
@@ -60,9 +64,11 @@ class ResetFilter:
         reslices: Whether dense weights move between shards. If so, use convert_headers() to get the dense variables.
         widths: The new width of each migrated table.
         renewed: The tables that keep their IDs, with the initial rows for `seed`.
+        labels: The conversion to the job's labels, if they have changed. It needs `reslices`.
         """
         self._names = frozenset(names)
         self._fit = fit
+        self._labels = labels
         self._widths = widths or {}
         self._sliced = sliced
         self._renewed, self._seed = {table.name: table for table in renewed}, seed
@@ -83,15 +89,28 @@ class ResetFilter:
         is_fitted = self._fit is not None and bool(self._fit.changed_variables)
         return bool(self._names or self._widths or self._renewed) or is_fitted or self.reslices
 
+    @property
+    def converted_variables(self) -> frozenset[str]:
+        """The job's dense variables that get the values of a stored variable with another name."""
+        moves = self._labels.plan.variables if self._labels else {}
+        names = frozenset(name for name, moved in moves.items() if moved.source != name)
+        if self._fit:
+            names |= self._fit.renamed_variables
+        return names - self._names
+
     def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         """Return the number of weights and of optimizer state values in a table's rows after conversion."""
         if spec := self._renewed.get(table):
             return spec.width, spec.state_width
+        if self._labels and (moved := self._labels.plan.tables.get(table)):
+            return moved.result.width, moved.result.state_width
         return self._widths.get(table, width), state_width
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
         """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
         rows = pad_rows(rows, self._widths.get(table, 0))
+        if self._labels:
+            rows = self._labels.convert_rows(table, rows)
         if spec := self._renewed.get(table):
             # Imported lazily, because loading their kernels is too slow for offline commands.
             from trilith.ps.optimizers.initial_state import initial_state
@@ -118,14 +137,19 @@ class ResetFilter:
         """Return checkpoint data without the tables, features and dense variables that are being reset."""
         if not self.changes_anything:
             return block
-        dense = {n: value for n, value in block.dense.items() if variable_name(n) not in self}
         return replace(
             block,
             tables=dict(self.filter_pieces(block.tables.items())),
-            dense=self._fit.convert(dense) if self._fit and dense else dense,
+            dense=self._convert_dense(block.dense),
             filters={n: lines for n, lines in block.filters.items() if n not in self},
             counters={n: counter for n, counter in block.counters.items() if n not in self},
         )
+
+    def _convert_dense(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+        if self._labels:
+            stored = self._labels.convert_dense(stored)
+        dense = {key: value for key, value in stored.items() if variable_name(key) not in self}
+        return self._fit.convert(dense) if self._fit and dense else dense
 
     def convert_headers(
         self, stored: Sequence[Block], manifest: Manifest, shards: int
@@ -167,8 +191,9 @@ def build_reset_filter(
         return ResetFilter(expand_reset_names(stored, reset))
     names = PartNames(stored.features, specs[0].features, reset)
     dropped = expand_reset_names(stored, reset)
+    job = describe_model(specs)
     renewed, seed = [], specs[0].seed
-    if resumes and (tables := scorer_tables(stored, job := describe_model(specs)) & dropped):
+    if resumes and (tables := scorer_tables(stored, job) & dropped):
         changed = feature_differences(stored.features or (), job.features or ())
         same = {f.reset_name for f in job.features or () if f.in_use and f.name not in changed}
         slots = {f"{name}.{slot}" for name in tables for slot in stored.tables[name].slots}
@@ -183,21 +208,43 @@ def build_reset_filter(
     dropped |= dropped_raw_id_slots(stored, dropped, kept)
     if not kept:
         dropped |= {*filter_name_tables(stored.tables)}
-    dropped |= dropped_regressions(stored, {d.name: d.parts for spec in specs for d in spec.dense})
+
+    plan = plan_labels(stored, job, reset)
+    labels = _label_fit(plan, specs)
+    parts = {name: variable.parts for name, variable in job.dense.items()}
+    dropped |= dropped_regressions(plan.result, parts)
+
     change = module_change(stored, describe_model(specs[:1]), reset)
-    fit = DenseFit(stored, specs, names, change)
+    fit = DenseFit(plan.result, specs, names, change)
     before = _sliced_variables(stored)
     now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
     moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
-    reslices = bool((len(manifest.shards) > 1 and moved) or change.moves or change.replaced)
+    needs_all_variables = change.moves or change.replaced or labels
+    reslices = bool((len(manifest.shards) > 1 and moved) or needs_all_variables)
     widths = {
         name: new.width
         for name, table in stored.tables.items()
         if (new := migrate_table(name, table)).width != table.width
     }
     return ResetFilter(
-        dropped, fit, sliced=now, reslices=reslices, widths=widths, renewed=renewed, seed=seed
+        dropped,
+        fit,
+        sliced=now,
+        reslices=reslices,
+        widths=widths,
+        renewed=renewed,
+        seed=seed,
+        labels=labels,
     )
+
+
+def _label_fit(plan: LabelPlan, specs: Sequence[ShardSpec]) -> LabelFit | None:
+    if not (plan.variables or plan.replaced or plan.tables):
+        return None
+    # Imported lazily, because loading its kernels is too slow for offline commands.
+    from trilith.ps.store.label_fit import LabelFit
+
+    return LabelFit(plan, specs)
 
 
 def _sliced_variables(description: ModelDescription) -> set[str]:

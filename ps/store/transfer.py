@@ -11,16 +11,14 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.block.block import DenseDelta
-from trilith.ps.features import (
-    feature_differences,
-    prefix_feature_names,
-    renamed_features,
-)
+from trilith.ps.features import feature_differences, prefix_feature_names
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.compatibility import dropped_regressions, expand_reset_names
 from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.label_change import COUNT_KINDS, describe_label_changes, renamed_inputs
+from trilith.ps.store.label_plan import REGRESSION, plan_labels
 from trilith.ps.store.migration import migrate_dense_description
 from trilith.ps.store.module_change import module_change
 from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter
@@ -88,7 +86,7 @@ def transfer_differences(
     if stored.features is not None and job.features is not None:
         restarted |= feature_differences(stored.features, job.features, reset)
         in_job = {feature.name for feature in job.features if feature.in_use}
-        in_job |= set(renamed_features(stored.features, job.features).values())
+        in_job |= set(renamed_inputs(stored, job).values())
         rows = {feature.reset_name for feature in job.features if feature.in_use}
         left_out += [
             feature.name
@@ -97,7 +95,8 @@ def transfer_differences(
             and not resumes  # a resumed job keeps the slots of its removed features
             and (feature.reset_name is None or feature.reset_name not in rows)
         ]
-    for name, table in stored.tables.items():
+    relabeled = plan_labels(stored, job, reset).result
+    for name, table in relabeled.tables.items():
         if name in stored.state_tables and not resumes:
             continue
         now = job.tables.get(name)
@@ -117,7 +116,7 @@ def transfer_differences(
     names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
     change = module_change(stored, job, {*reset, *restarted})
     restarted |= change.unfit
-    for name, variable in stored.dense.items():
+    for name, variable in relabeled.dense.items():
         if name in change.replaced:
             continue
         if name not in job.dense:
@@ -129,11 +128,12 @@ def transfer_differences(
             restarted[name] = f"its inputs or its shape have changed: {shapes}"
     done = {*reset, *left_out, *restarted}
     notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables and not resumes else ()
+    changes = (*describe_label_changes(stored, job), *change.notes)
     return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in restarted.items() if name not in reset},
-        _optimizer_changes(stored, job, done),
-        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes + change.notes,
+        _optimizer_changes(relabeled, job, done),
+        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes + changes,
     )
 
 
@@ -182,6 +182,12 @@ def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> 
     return before.slots.keys() <= now.slots.keys() and not dropped
 
 
+def _removed_counts(stored: ModelDescription, job: ModelDescription) -> set[str]:
+    """Return the statistics and pair counts that only the stored model has, such as those of a removed label."""
+    counts = {feature.name for feature in stored.features or () if feature.kind in COUNT_KINDS}
+    return counts - {feature.name for feature in job.features or ()}
+
+
 class TransferFilter(ResetFilter):
     """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
 
@@ -196,14 +202,23 @@ class TransferFilter(ResetFilter):
         super().__init__(
             sliced={variable.name for variable in specs[0].dense if variable.held is not None}
         )
-        self._reset_filter = build_reset_filter(manifest, specs, reset)
         self._model = specs[0].model
         self._resumes = resumes
         state = frozenset[str]() if resumes else manifest.description.state_tables
         self._excluded_tables = state.difference(filter_name_tables(state))
         job = describe_model(specs)
-        if not reset and _can_keep_stacked_model(manifest.description, job):
+
+        plan = plan_labels(manifest.description, job, reset)
+        resets_only_counts = _removed_counts(manifest.description, job).issuperset(reset)
+        if resets_only_counts and _can_keep_stacked_model(plan.result, job):
             self._excluded_tables -= {PAIRS}
+
+        dropped = set(reset)
+        if PAIRS in self._excluded_tables:
+            moves = plan.variables.items()
+            dropped |= {name for name, moved in moves if moved.stored.optimizer == REGRESSION}
+        self._reset_filter = build_reset_filter(manifest, specs, dropped)
+
         renewed = transfer_differences(manifest.description, job, reset).new_state
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:

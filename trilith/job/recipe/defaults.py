@@ -314,4 +314,10 @@ class Defaults:
             return None
         if not task_of(self.job).keeps_optimizer(name):
             return None
+        if (
+            name == Kalman.name
+            and self.loss.heads
+            and not self.learned.description.has_several_labels
+        ):
+            return None  # the job has added a label, and this optimizer supports only one
         return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()

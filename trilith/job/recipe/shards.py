@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.job.recipe.definition import compress_definition, model_definition
 from trilith.job.recipe.examples import features_with_stored_names
+from trilith.job.recipe.labels import predicted_labels
 from trilith.job.recipe.training_mode import initial_batch_size
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.features import FidFeatureSection
@@ -105,6 +106,7 @@ def build_shard_specs(
         stored = learned.description.dense if learned else {}
         dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
     _check_sizes(job, initial_batch_size(job, defaults.recipe), features, tables, dense)
+    labels = predicted_labels(job)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with job.located_at("tables"):
         whole = ShardSpec(
@@ -117,6 +119,8 @@ def build_shard_specs(
             evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
             definition=compress_definition(model_definition(job, defaults.recipe)),
+            labels=tuple(labels) or None,
+            label_targets=tuple(labels.values()),
         )
     if variables := getattr(find_module_core(model), "variables", None):
         with job.located_at("model"):

@@ -1,0 +1,171 @@
+"""Match a job's labels with those of a checkpoint (docs/guides/labels.md#change-the-labels)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.ps.features import renamed_features
+
+if TYPE_CHECKING:
+    from trilith.ps.features import FeatureDescription
+    from trilith.ps.labels import LabelTarget
+    from trilith.ps.store.description import ModelDescription
+
+_PAIR_COUNT = "pair count"
+# The kinds of features whose names contain the label that they count.
+COUNT_KINDS = ("statistic", _PAIR_COUNT)
+
+
+class _Identity(NamedTuple):
+    """The keys of a label that renaming it leaves unchanged."""
+
+    column: str
+    positive_if: str | None
+    loss: str
+    given: _Identity | None
+
+
+def label_sources(stored: ModelDescription, job: ModelDescription) -> tuple[int | None, ...] | None:
+    """Return the stored position of each of the job's labels, or None for a new label.
+
+    A label continues the stored label that predicts the same quantity, or else the one with its name. The only label
+    of a job always continues the only stored label. The whole result is None if either model's labels are unknown.
+    """
+    if stored.labels is None or job.labels is None:
+        return None
+    if len(stored.labels) == len(job.labels) == 1:
+        return (0,)
+
+    same_name = [(name, name) for name in job.labels if name in stored.labels]
+    before = _identities(stored)
+    now = _identities(job)
+    same_quantity = [(new, old) for new in now for old in before if now[new] == before[old]]
+
+    # If the stored columns are only assumed, a name is the better evidence.
+    knows_columns = all(target.column for target in stored.label_targets)
+    certain = [pair for pair in same_name if pair in same_quantity or not knows_columns]
+
+    positions: dict[str, int] = {}
+    for new, old in (*certain, *same_quantity, *same_name):
+        position = stored.labels.index(old)
+        if new not in positions and position not in positions.values():
+            positions[new] = position
+    return tuple(positions.get(name) for name in job.labels)
+
+
+def kept_labels(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
+    """Map each of the job's labels that continues a stored label to its stored name."""
+    sources = label_sources(stored, job)
+    if sources is None or stored.labels is None or job.labels is None:
+        return {}
+
+    pairs = zip(job.labels, sources, strict=True)
+    return {name: stored.labels[source] for name, source in pairs if source is not None}
+
+
+def redefined_labels(stored: ModelDescription, job: ModelDescription) -> dict[str, list[str]]:
+    """Map each kept label whose keys have changed to the names of those keys."""
+    if not (stored.label_targets and job.label_targets):
+        return {}
+
+    kept = kept_labels(stored, job)
+    changes = {}
+    for name, stored_name in kept.items():
+        before = stored.targets_by_label[stored_name]
+        now = job.targets_by_label[name]
+        if now.given is not None:
+            now = now._replace(given=kept.get(now.given, ""))
+        if before.column is None:
+            now = now._replace(column=None, positive_if=None)
+
+        values = zip(now._fields, before, now, strict=True)
+        if keys := [key for key, old, new in values if old != new]:
+            changes[name] = keys
+    return changes
+
+
+def describe_label_changes(stored: ModelDescription, job: ModelDescription) -> list[str]:
+    """Return a note for each change to the labels. The list is empty if they are unchanged or unknown."""
+    if stored.labels is None or job.labels is None:
+        return []
+
+    kept = kept_labels(stored, job)
+    notes = []
+    if added := [name for name in job.labels if name not in kept]:
+        notes.append(f"labels added: {', '.join(added)}; they start untrained")
+    if removed := [name for name in stored.labels if name not in kept.values()]:
+        notes.append(f"labels removed: {', '.join(removed)}; their own weights are dropped")
+    if [*kept.values()] != [name for name in stored.labels if name not in removed]:
+        notes.append(f"labels reordered: {', '.join(job.labels)}; each keeps its weights")
+
+    # The targets that are recovered from the checkpoint of an earlier release are partly assumed.
+    is_recorded = all(target.column for target in stored.label_targets)
+    redefined = redefined_labels(stored, job) if is_recorded else {}
+    for name, stored_name in kept.items():
+        if name in redefined:
+            notes.append(
+                f"label changed: {name} has another {' and '.join(redefined[name])}, and starts from "
+                f"the weights that were trained for {stored_name}"
+            )
+        elif name != stored_name:
+            notes.append(f"label renamed: {stored_name} is now {name}, and keeps its weights")
+
+    has_pair_weights = any(f"{name}.pairs" in stored.dense for name in kept.values())
+    if has_pair_weights and not job.has_several_labels:
+        notes.append(
+            f"the predictions of {job.labels[0]} change, because a deepfm with one label has no weights "
+            "for its pairwise products; to avoid this, keep a second label with `weight: 0`"
+        )
+
+    if kept.get(job.labels[0]) != stored.labels[0]:
+        notes.append(
+            f"the first label is now {job.labels[0]} instead of {stored.labels[0]}; the first label gives "
+            "`probabilities`, ranks candidates by default, and fills any histories"
+        )
+    return notes
+
+
+def renamed_inputs(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
+    """Map the new name of each renamed feature, statistic and pair count to its stored name."""
+    features = renamed_features(stored.features or (), job.features or ())
+    return features | renamed_counts(stored, job)
+
+
+def renamed_counts(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
+    """Map the statistics and pair counts whose names have changed with the labels to their stored names."""
+    stored_names = {feature.name for feature in stored.features or ()}
+    counts = [entry for entry in job.features or () if entry.kind in COUNT_KINDS]
+
+    renamed = {}
+    for label, stored_label in kept_labels(stored, job).items():
+        for feature in counts:
+            prefix = _name_prefix(feature, label, job)
+            measure = feature.name.removeprefix(prefix)
+            # A mean is named after a column, which may have the name of a label.
+            counts_label = feature.name.startswith(prefix) and not measure.startswith("mean ")
+
+            stored_name = _name_prefix(feature, stored_label, stored) + measure
+            if counts_label and stored_name in stored_names and stored_name != feature.name:
+                renamed[feature.name] = stored_name
+    return renamed
+
+
+def _name_prefix(feature: FeatureDescription, label: str, model: ModelDescription) -> str:
+    """Return the words before the measure in a name such as "user & item click rate 1h"."""
+    *ids, last = dict(feature.settings).get("ids", "").split(", ")
+    key = " > ".join(ids) if ids and last == "after" else " & ".join([*ids, last])
+
+    omits_label = feature.kind == _PAIR_COUNT and not model.has_several_labels
+    return f"{key} " if omits_label else f"{key} {label} "
+
+
+def _identities(model: ModelDescription) -> dict[str, _Identity]:
+    targets = model.targets_by_label
+    return {name: _identity(name, targets) for name in targets}
+
+
+def _identity(name: str, targets: dict[str, LabelTarget]) -> _Identity:
+    """Return a label's identity. An unknown column is assumed to have the label's name, which is the default."""
+    target = targets[name]
+    given = None if target.given is None else _identity(target.given, targets)
+    return _Identity(target.column or name, target.positive_if, target.loss, given)

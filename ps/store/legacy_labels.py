@@ -1,0 +1,73 @@
+"""Recover the labels of a checkpoint from a release up to 2d85291, whose description does not list them."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import msgpack
+
+from trilith.ps.labels import SCORER_LOGIT, LabelTarget, parse_statistics_variable
+
+if TYPE_CHECKING:
+    from trilith.ps.store.description import ModelDescription
+
+# Those releases wrote the worker state as a header of this size, and then compressed msgpack up to this size.
+_HEADER_BYTES = 9
+_MOST_STATE_BYTES = 64 << 20
+# Only a feed with several labels has this table. Its metrics cover only its first label.
+_FEED_LABELS = "@label_sums"
+# Without label statistics, a checkpoint does not show the loss of a label, so it is assumed.
+_BINARY = LabelTarget(None, None, "logistic", None)
+_NUMERIC = LabelTarget(None, None, "squared", None)
+
+
+def with_recovered_labels(description: ModelDescription, worker: bytes) -> ModelDescription:
+    """Return the description with the labels that the rest of its checkpoint shows, if it has none."""
+    if description.labels is not None:
+        return description
+
+    labels = _find_labels(description, worker)
+    if not labels:
+        return description
+    return replace(description, labels=tuple(labels), label_targets=tuple(labels.values()))
+
+
+def _find_labels(description: ModelDescription, worker: bytes) -> dict[str, LabelTarget]:
+    for name in description.dense:
+        if labels := parse_statistics_variable(name):
+            return labels
+    if _FEED_LABELS in description.tables:
+        return _labels_of_scorer(description)
+
+    # A module with raw logits has no label statistics, whatever its number of labels.
+    if any(name.startswith("module.") for name in description.dense):
+        measured = _labels_in_metrics(worker)
+        if measured is None:
+            return {}
+        if measured:
+            return measured
+
+    # The recipe has the encoding of a binary label, by its column.
+    encodings = json.loads(description.recipe or "{}").get("labels", {}).get("value") or {}
+    return dict.fromkeys(encodings, _BINARY) if len(encodings) == 1 else {}
+
+
+def _labels_of_scorer(description: ModelDescription) -> dict[str, LabelTarget]:
+    """Return the labels of a feed's multi-task scorer, whose logits are inputs of the click regression."""
+    axes = (parts for variable in description.dense.values() for parts in variable.parts if parts)
+    inputs = (name for parts in axes for name, _ in parts)
+    names = [name.removeprefix(SCORER_LOGIT) for name in inputs if name.startswith(SCORER_LOGIT)]
+    return dict.fromkeys(names, _BINARY) if len(names) > 1 else {}
+
+
+def _labels_in_metrics(worker: bytes) -> dict[str, LabelTarget] | None:
+    """Return the labels of a multi-task model, {} for a single label, or None if the state is unreadable."""
+    try:
+        state = zlib.decompressobj().decompress(worker[_HEADER_BYTES:], _MOST_STATE_BYTES)
+        heads = msgpack.unpackb(state)["metrics"]["spec"].get("heads", ())
+    except (zlib.error, ValueError, KeyError, TypeError):
+        return None
+    return {name: _NUMERIC if is_numeric else _BINARY for name, is_numeric in heads}
