@@ -23,6 +23,7 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.label_change import describe_label_changes, label_sources
 from trilith.ps.store.manifest import manifest_from_fields, manifest_to_fields
 from trilith.ps.store.resume import ResumeSpec
+from trilith.worker.learning.enrichment import NOT_SERVED
 
 pytestmark = pytest.mark.system
 needs_torch = pytest.mark.skipif(
@@ -185,6 +186,23 @@ def test_experts_cannot_shrink_to_one_label(tmp_path):
     with pytest.raises(IncompatibleModelError, match=r"labels click, like .* `weight: 0`"):
         trained(tmp_path, [CLICK])
     assert_kept(before, trained(tmp_path, [CLICK, {**LIKE, "weight": 0}], model=model))
+
+
+def test_waiting_predictions_are_not_attributed_to_another_label(tmp_path):
+    labels = [{**label, "delay": "1m"} for label in (CLICK, LIKE)]
+    train(write(tmp_path, labels, count=400, train={"max_examples": 200}))
+
+    _, progress = train(write(tmp_path, labels[::-1], count=400, train={"max_unusable": None}))
+    assert progress.quarantined.keys() == {NOT_SERVED}
+
+
+@needs_torch
+def test_reordered_raw_logits_get_another_fingerprint(tmp_path):
+    def fingerprint(labels):
+        train(job := write(tmp_path, labels, count=200, model={**MODULE, "raw_logits": True}))
+        return open_job_store(job).spec.shards[0].model
+
+    assert fingerprint([CLICK, LIKE]) != fingerprint([LIKE, CLICK])
 
 
 def test_a_feed_with_a_second_label_keeps_its_scorer_and_click_regression(tmp_path):

@@ -51,7 +51,7 @@ class DelayedLabels:
         self._model, self._loss, self._folder = model, Pipeline.from_model(model).loss, folder
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
-        self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
+        self._values = ServedValues(folder, layout, enrichers, self._loss.heads)
         # Saved values are stored in numbered segment files. This maps each partition of labels to a pair: the oldest
         # segment that is still needed, and the partition's offset at the time that the previous segment was released.
         self._oldest: dict[str, tuple[int, int]] = {}

@@ -40,16 +40,18 @@ class ServedValues:
         folder: WaitingFolder,
         layout: FeatureLayout,
         enrichers: Sequence[Enricher],
-        heads: int,
+        heads: Sequence[str],
     ) -> None:
         self._folder = folder
         self._ids = [*dict.fromkeys(name for enricher in enrichers for name in enricher.id_columns)]
         self._numbers = layout.dense_width if enrichers else 0
-        self._served = slice(1, 1 + max(heads, 1))
+        self._served = slice(1, 1 + max(len(heads), 1))
         self._dense = slice(self._served.stop, self._served.stop + self._numbers)
         self._width = self._dense.stop + 2 * len(self._ids)
         # Values that were saved with other features count as lost.
         self._layout = xxh3_64_hexdigest(repr((self._width, self._ids, layout.numbers)).encode())
+        # So do those of other labels, because predictions are saved by position.
+        self._labels = xxh3_64_hexdigest(repr(tuple(heads)).encode()) if heads else ""
 
     def put(self, span: Span, offsets: I64, batch: Batch) -> None:
         """Save examples with their `served` predictions, and mark the span's other records as dropped.
@@ -137,7 +139,9 @@ class ServedValues:
             yield own, records[own], np.frombuffer(data, np.uint32, size)
 
     def _segment_path(self, partition: str, segment: int) -> Path:
-        return self._folder.partition_folder(partition) / f"{segment}.{self._layout}"
+        path = self._folder.partition_folder(partition) / f"{segment}.{self._layout}"
+        # The file names of earlier releases do not depend on the labels.
+        return path if path.exists() else path.with_name(path.name + self._labels)
 
 
 def _decode_ids(words: U32, starts: I64, counts: I64) -> FidColumn:
