@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -10,11 +10,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.ps.store.description import ModelDescription
 
-_ADVICE = (
-    "Read features by name, and change layers in a separate run. If weights follow the features, declare "
-    "them in the module's feature_axes. If even an input of zeros has an effect, as in a LayerNorm over all "
-    "features, declare approximate_changes = True"
-)
+Shifts: TypeAlias = "Callable[[Mapping[str, F32]], Mapping[str, F32]]"
 
 
 class AxisMatch(NamedTuple):
@@ -54,30 +50,35 @@ FRESH = Move(source=None, axes=())
 
 
 class ModuleChange(NamedTuple):
-    """A change of a module's features or code.
+    """The facts about a change of a module. The package job.changes decides whether to accept it.
 
-    moves: The job's variables that differ from the stored ones. unfit: The reason for each that needs a reset.
-    difference: Why the predictions may change, or "" if they are verified. is_rejected: Whether that is an error.
-    shifts: Computes, from the stored weights, the values to add to stored biases in place of removed inputs.
-    replaced: The stored variables that are moved or dropped. notes: The messages for the user.
+    is_changed: Whether the operations, constants, variables, inputs or labels differ. Even if they do not,
+        there may be moves, which fill in the buffers that an earlier release did not store.
+    difference: Why the logits differ with random weights, or "" if they are equal.
+    untrained: The parameters that start from initial values and affect predictions, also those of an added label.
+    has_other_layers: Whether layers were added, removed or replaced, other than for features or labels.
+    is_approximate: Whether the module declares `approximate_changes`.
+    unfit: The reason for each variable whose stored values cannot be used, so that it needs a reset.
+    moves: The job's variables that differ from the stored ones.
+    shifts: Computes, from the stored weights, values to add to some of them before they move.
+    replaced: The stored variables that are moved or dropped.
+    notes: The messages for the user.
     """
 
-    moves: Mapping[str, Move] = {}
-    unfit: Mapping[str, str] = {}
+    is_changed: bool = False
     difference: str = ""
-    is_rejected: bool = False
-    shifts: Callable[[Mapping[str, F32]], Mapping[str, F32]] | None = None
+    untrained: tuple[str, ...] = ()
+    has_other_layers: bool = False
+    is_approximate: bool = False
+    unfit: Mapping[str, str] = {}
+    moves: Mapping[str, Move] = {}
+    shifts: Shifts | None = None
     replaced: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
 
     def problems(self) -> list[str]:
-        """Return one sentence for each reason to reject the change."""
-        lines = [f"dense variable {name}: {how}" for name, how in sorted(self.unfit.items())]
-        if self.is_rejected:
-            lines.append(
-                f"the module's changed inputs cannot be verified: {self.difference}. {_ADVICE}"
-            )
-        return lines
+        """Return one sentence for each unfit variable."""
+        return [f"dense variable {name}: {reason}" for name, reason in sorted(self.unfit.items())]
 
 
 def module_change(

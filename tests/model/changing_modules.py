@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations, pairwise
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -277,3 +278,184 @@ class Activations(nn.Module):
         for name in self.after:
             values = getattr(values - 0.1, name)()
         return self.out(values)
+
+
+class Named(nn.Module):
+    """Two towers of equal shape, a top and a head for the loss, whose attributes are `layers`."""
+
+    def __init__(self, shapes, layers="a b top head", order="0123", wrap=None, activation="tanh"):
+        super().__init__()
+        self.names = layers.split()
+        self.activation = getattr(torch, activation)
+        width = width_of(shapes)
+        widths = [(width, 8, 8), (width, 8, 8), (16, 8, 1), (width, 1)]
+
+        for index in map(int, order):
+            layer = mlp(*widths[index], norm=True)
+            if wrap == "nested":
+                layer = nn.Sequential(nn.Identity(), layer)
+            elif wrap == "compiled" and index == 2:
+                layer = torch.compile(layer, backend="eager")
+            self.add_module(self.names[index], layer)
+
+    def forward(self, x):
+        first, second, top, _ = map(self.get_submodule, self.names)
+        values = joined(x)
+        return top(torch.cat([self.activation(first(values)), second(values)], 1)), values
+
+    def loss(self, logits, labels, extras):
+        head = self.get_submodule(self.names[3])
+        return (logits - labels).square().sum() + head(extras).square().sum()
+
+
+def compiled_whole(shapes):
+    return torch.compile(Named(shapes), backend="eager")
+
+
+class Buffered(nn.Module):
+    """Random buffers of every kind. They are drawn after the first layer, so any edit of it redraws them."""
+
+    def __init__(self, shapes, name="fixed", scale=0.5, seed=None, skipped=0):
+        super().__init__()
+        if seed is not None:
+            torch.manual_seed(seed)
+        torch.rand(skipped)
+        self.first = nn.Linear(width_of(shapes), 16)
+        self.out = nn.Linear(300, 1)
+
+        fixed = nn.Module()
+        fixed.register_buffer("projection", torch.randn(16, 300) / 4)
+        fixed.register_buffer("order", torch.randperm(16))
+        fixed.register_buffer("multipliers", torch.randint(1 << 61, (16,)))
+        fixed.register_buffer("mask", torch.rand(16) < 0.7)
+        fixed.register_buffer("floor", torch.where(torch.rand(16) < 0.5, -torch.inf, 0))
+        fixed.register_buffer("scale", torch.tensor(scale))
+        self.add_module(name, fixed)
+        self.name = name
+
+    def forward(self, x):
+        fixed = self.get_submodule(self.name)
+        hidden = self.first(joined(x))[:, fixed.order].maximum(fixed.floor)
+        hidden = hidden * fixed.mask * (fixed.multipliers % 3) * fixed.scale
+        return self.out((hidden @ fixed.projection).sin())
+
+
+class Fourier(nn.Module):
+    """A random projection of the inputs, and a buffer with the position of one feature."""
+
+    def __init__(self, shapes):
+        super().__init__()
+        self.register_buffer("projection", torch.randn(width_of(shapes), 8) / 4)
+        self.register_buffer("item", torch.tensor([shapes.ids.index("item")]))
+        self.out = nn.Linear(8 + shapes.dim, 1)
+
+    def forward(self, x):
+        waves = (joined(x) @ self.projection).sin()
+        return self.out(torch.cat([waves, x.ids[:, self.item].flatten(1)], 1))
+
+
+class Shuffled(nn.Linear):
+    def __init__(self, width):
+        super().__init__(width, 3)
+        self.register_buffer("order", torch.randint(width, (width,)))
+
+    def forward(self, values):
+        return super().forward(values[:, self.order])
+
+
+class BufferPerFeature(PerFeature):
+    def __init__(self, shapes):
+        super().__init__(shapes)
+        self.own = nn.ModuleList(Shuffled(shapes.dim) for _ in shapes.ids)
+
+
+class Outputs(nn.Module):
+    """One layer for all labels, and a loss that learns their weights."""
+
+    def __init__(self, shapes):
+        super().__init__()
+        self.mlp = mlp(width_of(shapes), 8, shapes.labels)
+        self.spreads = nn.Parameter(torch.zeros(shapes.labels))
+
+    def forward(self, x):
+        return self.mlp(joined(x))
+
+    def loss(self, logits, labels):
+        return ((logits - labels).square() / self.spreads.exp() + self.spreads).sum()
+
+
+class Mmoe(nn.Module):
+    def __init__(self, shapes):
+        super().__init__()
+        width = width_of(shapes)
+        self.experts = nn.ModuleList(mlp(width, 8, 4) for _ in range(2))
+        self.gates = nn.ModuleList(nn.Linear(width, 2) for _ in range(shapes.labels))
+        self.towers = nn.ModuleList(mlp(4, 4, 1, norm=True) for _ in range(shapes.labels))
+
+    def forward(self, x):
+        outputs = torch.stack([expert(joined(x)) for expert in self.experts], 1)
+        mixes = [(gate(joined(x)).softmax(1)[..., None] * outputs).sum(1) for gate in self.gates]
+        return torch.cat([tower(mix) for tower, mix in zip(self.towers, mixes, strict=True)], 1)
+
+
+class Heads(nn.Module):
+    """A head for each name, whose width is the name's length."""
+
+    def __init__(self, shapes, heads):
+        super().__init__()
+        self.shared = nn.Linear(width_of(shapes), 8)
+        self.heads = nn.ModuleDict({name: mlp(8, len(name), 1) for name in heads.split()})
+
+    def forward(self, x):
+        hidden = self.shared(joined(x))
+        return torch.cat([head(hidden) for head in self.heads.values()], 1)
+
+
+class Adds(Mlp):
+    """Adds a term to the logits. A trace cannot reproduce some of the terms."""
+
+    def __init__(self, shapes, term, factor=1.0):
+        super().__init__(shapes)
+        self.term = getattr(self, term)
+        self.factor = factor
+
+    def forward(self, x):
+        return super().forward(x)[:, 0] + self.term(x)
+
+    def linear(self, x):
+        return x.linear.clamp(max=100 * self.factor)
+
+    def in_place(self, x):
+        x.flat.mul_(2)
+        total = torch.zeros(len(x.flat))
+        total += x.flat.sum(1)
+        return total
+
+    def one_hot(self, x):
+        return nn.functional.one_hot(x.lengths["s1"], 9)[:, 4]
+
+    def branch(self, x):
+        return x.linear if x.linear.any() else 0
+
+    def listed(self, x):
+        return torch.tensor(x.lengths["s1"].tolist())
+
+    def trimmed(self, x):
+        return x.histories["s1"][:, : max(x.lengths["s1"].tolist())].sum((1, 2))
+
+    def packed(self, x):
+        rnn = nn.utils.rnn
+        packed = rnn.pack_padded_sequence(
+            x.histories["s1"], x.lengths["s1"], batch_first=True, enforce_sorted=False
+        )
+        return rnn.pad_packed_sequence(packed)[0].sum((0, 2))
+
+    def large(self, x):
+        table = np.ones(5000, np.float32)
+        table[2] = self.factor
+        return torch.from_numpy(table)[x.lengths["s1"]]
+
+    def untraceable(self, x):
+        if len(x.flat) == 5:
+            raise ValueError("five examples")
+        return 0

@@ -28,6 +28,7 @@ from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.model import BUFFER
+from trilith.model.pytorch.buffers import BYTES
 from trilith.model.pipeline import Pipeline
 from trilith.model.pytorch.model import ModuleModel
 from trilith.model.pytorch.module import import_torch
@@ -301,6 +302,7 @@ def _read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dic
     except (*READ_ERRORS, UnpicklingError, RuntimeError, AttributeError, LookupError) as error:
         advice = "write it with torch.save(module.state_dict(), FILE)"
         raise SpecError(f"init_from.state_dict is not one file of tensors; {advice}") from error
+    variables = [variable for variable in variables if not variable.name.endswith(BYTES)]
     own = {v.name[len(p) :]: v for v in variables for p in _PREFIXES if v.name.startswith(p)}
     # A tied parameter has several keys, but one variable. The last key wins, as in load_state_dict().
     state = core.variables.spec.create_module().state_dict(keep_vars=True)

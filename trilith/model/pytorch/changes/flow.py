@@ -76,6 +76,7 @@ class Flow:
     """The elements of a trace, their owners, and the links between them.
 
     links: In the order of the steps.
+    logits: The IDs of the output, [examples, labels].
     count: The number of IDs that are not negative.
     omissions: The errors of operators after the prediction, whose links are missing.
     """
@@ -104,6 +105,7 @@ class Flow:
         self._identify_inputs_and_variables(tensors)
         for call in calls:
             self._follow(call)
+        self.logits: ElementIds = self._ids_of(tensors[trace.logits]).numpy()
 
     def owners_of(self, ids: ElementIds) -> OwnerSets:
         """Return the owners of these elements, in a shape that broadcasts to theirs."""

@@ -46,27 +46,39 @@ def run_trace(
     inputs: Sequence[Tensor],
     weights: Mapping[str, NDArray[Any]],
     observe: Callable[[Call], None] | None = None,
+    *,
+    linear: Tensor | None = None,
+    ends_at_logits: bool = False,
 ) -> list[Tensor]:
     """Return all tensors of a trace, by number. The steps may modify the inputs and the weights.
 
+    weights: The values of the variables, and of any buffers that should not have their recorded values.
     observe: Is called after each step.
+    linear: The values of `x.linear`, by default zeros.
+    ends_at_logits: Whether to skip the towers and the loss.
     Raises any exception of an operator.
     """
     torch = import_torch()
     tensors = [*inputs, *(torch.from_numpy(weights[name]) for name in trace.variables)]
 
-    for step in trace.steps:
+    for index, step in enumerate(trace.steps):
+        has_logits = len(tensors) > trace.logits
+        if has_logits and ends_at_logits:
+            break
+
         operator = find_operator(step.operator)
-        args = [_evaluate(value, tensors) for value in step.args]
-        kwargs = {key: _evaluate(value, tensors) for key, value in step.kwargs.items()}
+        args = [_evaluate(value, tensors, weights) for value in step.args]
+        kwargs = {key: _evaluate(value, tensors, weights) for key, value in step.kwargs.items()}
         try:
             with torch.no_grad():
                 results = tensors_in(operator(*args, **kwargs))
         except (RuntimeError, IndexError):
-            if len(tensors) > trace.logits:  # a loss may have taken a branch for other values
+            if has_logits:  # a loss may have taken a branch for other values
                 break
             raise
 
+        if linear is not None and index == trace.linear_step:
+            results = [linear]
         if observe:
             arguments = dict(zip(argument_names(operator), args, strict=False)) | kwargs
             observe(Call(operator, arguments, results, len(tensors)))
@@ -74,17 +86,21 @@ def run_trace(
     return tensors
 
 
-def _evaluate(argument: Argument, tensors: Sequence[Tensor]) -> object:
+def _evaluate(
+    argument: Argument, tensors: Sequence[Tensor], weights: Mapping[str, NDArray[Any]]
+) -> object:
     match argument:
         case Reference(number):
             return tensors[number]
         case TorchName(name):
             return _torch_constant(name)
+        case Constant(buffer=name) if name in weights:
+            return import_torch().from_numpy(weights[name])
         case Constant(values, dtype, shape):
             tensor = import_torch().tensor(values, dtype=_torch_constant(dtype))
             return tensor.expand(shape).contiguous()
         case list():
-            return [_evaluate(item, tensors) for item in argument]
+            return [_evaluate(item, tensors, weights) for item in argument]
     return argument
 
 

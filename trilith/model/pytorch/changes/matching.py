@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import numpy as np
 
 from trilith.model.pytorch.changes.owner_sets import are_nested
-from trilith.ps.store.module_change import AxisMatch
+from trilith.ps.store.module_change import AxisMatch, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -55,6 +55,11 @@ def match_variable(
     return VariableMatch(axes, is_explained, removed_inputs=dropped[is_gone])
 
 
+def whole_move(source: str, shape: Sequence[int]) -> Move:
+    """Return the move that copies a stored variable unchanged."""
+    return Move(source, [AxisMatch(np.arange(size), np.arange(size)) for size in shape or (1,)])
+
+
 def match_equal_keys(
     old: Mapping[_Item, Hashable], new: Mapping[_Item, Hashable], matches: Mapping[_Item, _Item]
 ) -> dict[_Item, _Item]:
@@ -79,7 +84,10 @@ def with_counts(keys: Mapping[_Item, Hashable]) -> dict[_Item, Hashable]:
 
 
 def _match_axis(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> dict[int, int]:
-    """Match indexes with equal owners, then with equal features, and then with more or fewer features."""
+    """Match indexes with equal owners, then with equal features, and then with more or fewer features.
+
+    Labels count as features here.
+    """
     if _is_recomputed_in_place(before, now, edit):
         return {index: index for index in range(len(now))}
 
@@ -87,8 +95,8 @@ def _match_axis(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> dict[int, i
     new_owners = dict(enumerate(now))
     matches = match_equal_keys(with_counts(old_owners), with_counts(new_owners), {})
 
-    old_features = dict(enumerate(before & edit.features))
-    new_features = dict(enumerate(now & edit.features))
+    old_features = dict(enumerate(before & edit.features_and_labels))
+    new_features = dict(enumerate(now & edit.features_and_labels))
     matches = match_equal_keys(old_features, new_features, matches)
 
     free = _unmatched(old_features, matches.values(), edit)
@@ -110,8 +118,8 @@ def _is_recomputed_in_place(before: OwnerSets, now: OwnerSets, edit: JobEdit) ->
     if np.array_equal(before | operators, now | operators):
         return True
 
-    old_features = before & edit.features
-    new_features = now & edit.features
+    old_features = before & edit.features_and_labels
+    new_features = now & edit.features_and_labels
     may_be_reordered = Counter(old_features) == Counter(new_features)
     return not may_be_reordered and all(map(are_nested, old_features, new_features))
 

@@ -1,23 +1,24 @@
-"""Sets of owners: the features, variables and operators that a value stems from.
+"""Sets of owners: the features, variables and operators that a value stems from, and the labels that it serves.
 
 A set is a Python integer with one bit for each owner, so `|` is a union and `&` an intersection.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from numpy.typing import NDArray
 
 OwnerSet: TypeAlias = int
 # An array of sets. Its dtype is `object`, because a module can have more than 64 owners.
 OwnerSets: TypeAlias = "NDArray[Any]"
-OwnerKind: TypeAlias = Literal["feature", "variable", "operator"]
+OwnerKind: TypeAlias = Literal["feature", "label", "variable", "operator"]
 
 # This bit marks a value that depends on some input, even if it belongs to no single feature.
 VARIES: OwnerSet = 1
@@ -47,6 +48,17 @@ class OwnerBits:
     def every(self, kind: OwnerKind) -> OwnerSet:
         """Return the set of all owners of a kind that have a bit so far."""
         return self._kinds.get(kind, 0)
+
+    def renamer(self, names: Mapping[str, str]) -> Callable[[OwnerSets], OwnerSets]:
+        """Return a function that replaces variables in sets. `names` has the new name for each old one."""
+        bits = {self.one("variable", old): self.one("variable", new) for old, new in names.items()}
+        others = ~sum(bits)
+
+        @cache
+        def rename(owners: OwnerSet) -> OwnerSet:
+            return (owners & others) | sum(new for old, new in bits.items() if owners & old)
+
+        return np.frompyfunc(rename, 1, 1)
 
 
 def intersection(sets: OwnerSets) -> OwnerSet:

@@ -23,7 +23,7 @@ from trilith.model.pytorch.changes.owner_sets import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from trilith.model.pytorch.changes.flow import ElementIds, Flow, Link
     from trilith.model.pytorch.changes.owner_sets import OwnerSet, OwnerSets
@@ -71,6 +71,25 @@ def infer_owners(flow: Flow, features: OwnerSet) -> VariableOwners:
 
     in_order_of_use = sorted(first_results.items(), key=lambda item: item[1])
     return VariableOwners(axes, dict(in_order_of_use))
+
+
+def infer_labels(flow: Flow, labels: Sequence[OwnerSet]) -> dict[str, list[OwnerSets]]:
+    """Return the labels whose logits depend on each index of a variable. `labels` has the set of each output."""
+    # These are the labels that an element does not affect, so that they too combine by intersection.
+    unaffected = np.full(flow.count, UNREAD, object)
+    for ids, label in zip(flow.logits.T, labels, strict=True):
+        unaffected[ids.clip(0)] &= ~label
+
+    axes: dict[str, list[OwnerSets]] = {}
+    for link in reversed(flow.links):
+        if link.tensor > flow.trace.logits:
+            continue
+        shared = intersect_to(unaffected[link.result], link.operand.shape)
+        for ids, sets in _sample_elements(link.operand, shared):
+            _narrow_axes(axes, flow, ids, sets)
+            np.bitwise_and.at(unaffected, ids.clip(0), sets)
+
+    return {name: [~sets for sets in axes[name]] for name in axes}
 
 
 def _is_weight_penalty(flow: Flow, link: Link, uses: OwnerSets) -> bool:

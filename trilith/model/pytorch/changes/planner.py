@@ -1,173 +1,141 @@
-"""Plan how a stored module's weights move into a changed module (docs/design/pytorch.md#changes)."""
+"""Plan how a stored module's tensors move into a changed module (docs/design/pytorch.md#changes)."""
 
 from __future__ import annotations
 
-import re
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
-import numpy as np
-
-from trilith.model.pytorch.changes.biases import bias_shifts
+from trilith.model.model import BUFFER
+from trilith.model.pytorch.changes.buffer_rules import (
+    follows_job,
+    kept_buffers,
+    random_float_buffers,
+    with_kept_values,
+)
+from trilith.model.pytorch.changes.equality import find_renames, has_edited_large_constant
 from trilith.model.pytorch.changes.job_edit import JobEdit
-from trilith.model.pytorch.changes.matching import match_variable
-from trilith.model.pytorch.changes.pairing import pair_by_name
+from trilith.model.pytorch.changes.matching import whole_move
+from trilith.model.pytorch.changes.moves import MovePlanner
+from trilith.model.pytorch.changes.pairing import pair_by_name, pair_by_use
 from trilith.model.pytorch.changes.trace import Trace
-from trilith.model.pytorch.changes.trial import NO_TRACE, Trial
 from trilith.model.pytorch.changes.version import Version
-from trilith.ps.store.module_change import FRESH, ModuleChange, Move
+from trilith.ps.store.module_change import FRESH, ModuleChange
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
-    from trilith.base.arrays import I64
-    from trilith.model.pytorch.changes.matching import VariableMatch
+    from trilith.model.pytorch.changes.job_edit import LabelEdit
 
-_DECLARE = "if that follows from the features, declare its inputs in the module's feature_axes"
+_FIXED_LABELS = (
+    "the module computes its outputs in different ways, so their weights cannot follow the new order "
+    "of the labels. Return the logits in that order"
+)
 
 
 @lru_cache(maxsize=4)
 def plan_change(
-    stored: bytes, job: bytes, renamed: tuple[tuple[str, str], ...], reset: frozenset[str]
+    stored: bytes,
+    job: bytes,
+    renamed: tuple[tuple[str, str], ...],
+    labels: LabelEdit | None,
+    reset: frozenset[str],
 ) -> ModuleChange:
-    """Compare two encoded traces. `renamed` has the new and the old name of each renamed feature."""
-    old_trace = Trace.decode(stored)
-    new_trace = Trace.decode(job)
-    edit = JobEdit(old_trace, new_trace, {before: now for now, before in renamed}, reset)
+    """Compare two encoded traces, and return a move for each of the job's parameters and buffers.
 
-    old = Version(old_trace.with_feature_names(edit.name_in_job), edit.bits, seed=0)
-    new = Version(new_trace, edit.bits, seed=1)
-    return _Planner(old, new, edit, pair_by_name(old, new, edit)).plan()
+    renamed: The new and the old name of each renamed feature.
+    labels: None if the labels are the same.
+    reset: The features and variables that start fresh.
+    """
+    old = Trace.decode(stored)
+    new = Trace.decode(job)
+    edit = JobEdit(old, new, {before: now for now, before in renamed}, labels, reset)
+    old = old.with_feature_names(edit.name_in_job)
+
+    sources = find_renames(old, new) if edit.is_empty else None
+    if sources is None:
+        change = _plan_edit(old, new, edit)
+    else:
+        moves = {name: whole_move(sources[name], shape) for name, shape in new.variables.items()}
+        kept = kept_buffers(old, new, edit, sources)
+        change = _with_buffers(ModuleChange(moves=moves), new, kept)
+
+    if change.unfit and labels and labels.is_permutation:
+        in_place = plan_change(stored, job, renamed, None, reset)
+        if not in_place.unfit:
+            return in_place._replace(difference=_FIXED_LABELS)
+
+    return _with_resets(change, new, reset)._replace(is_approximate=new.is_approximate)
 
 
-class _Planner:
-    """Plans the change for one pairing. `sources` has the stored name of each paired variable."""
+def _plan_edit(old: Trace, new: Trace, edit: JobEdit) -> ModuleChange:
+    """Plan a change of more than names."""
+    frozen_layers = random_float_buffers(old, new)
+    old = old.with_variables(frozen_layers)
+    new = new.with_variables(frozen_layers)
+    old_version = Version(old, edit, is_stored=True)
 
-    def __init__(
-        self, old: Version, new: Version, edit: JobEdit, sources: Mapping[str, str]
-    ) -> None:
-        self._old = old
-        self._new = new
-        self._edit = edit
-        self._sources = sources
+    # The owners depend on the values of index buffers, so buffers are paired first, by their names.
+    assumed = with_kept_values(new, old, kept_buffers(old, new, edit, {}))
+    change = _plan_variables(old_version, Version(assumed, edit, is_stored=False), edit)
 
-        self._dropped = old.axes.keys() - sources.values()
-        self._added = new.axes.keys() - sources.keys()
-        self._has_unpaired = bool(self._dropped or self._added)
-        self._matches = self._match_variables()
+    # If a layer turns out to have another name, its buffers follow it.
+    sources = {name: move.source for name, move in change.moves.items() if move.source}
+    kept = kept_buffers(old, new, edit, sources)
+    corrected = with_kept_values(new, old, kept)
+    if corrected.steps != assumed.steps:
+        change = _plan_variables(old_version, Version(corrected, edit, is_stored=False), edit)
 
-    def plan(self) -> ModuleChange:
-        """Move the weights of the paired variables, and find out whether the logits stay the same."""
-        edit = self._edit
-        moves = dict.fromkeys(self._added, FRESH)
-        for name, match in self._matches.items():
-            moves[name] = Move(self._sources[name], match.axes)
+    if not change.difference and has_edited_large_constant(old, new):
+        change = change._replace(difference="a constant of the module has other values than before")
+    return _without_derived_buffers(_with_buffers(change, new, kept), old, new, edit)
 
-        # A guessed match stands if the logits stay the same. An unfit variable needs a reset.
-        guessed = []
-        unfit = []
-        for name in self._doubtful_variables():
-            if edit.is_rearranged and self._is_traced(name):
-                guessed.append(name)
-            elif self._has_unpaired and self._is_resized(name) and not edit.is_rearranged:
-                moves[name] = FRESH  # another layer has taken its number
-            else:
-                unfit.append(name)
 
-        removed_inputs = self._removed_inputs()
-        zeroed, difference = Trial(self._old, self._new, edit, moves).run(removed_inputs)
-        if difference:
-            unfit += guessed
+def _plan_variables(old: Version, new: Version, edit: JobEdit) -> ModuleChange:
+    """Pair variables by their names first. If the logits then differ, try pairing them by their use first."""
+    by_name = pair_by_name(old, new, edit, {})
+    sources = pair_by_use(old, new, edit, by_name)
+    change = MovePlanner(old, new, edit, sources).plan()
+    if not (change.difference or change.unfit):
+        return change
 
-        for name, indexes in zeroed.items():
-            # If the logits change anyway, a new layer of zeros might cut off all inputs.
-            is_other_layer = name in self._added and not self._new.owners_of(name) & edit.changed
-            if not (difference and is_other_layer):
-                moves[name] = moves[name]._replace(zeroed=indexes)
+    other_sources = pair_by_name(old, new, edit, pair_by_use(old, new, edit, {}))
+    if other_sources != sources:
+        other = MovePlanner(old, new, edit, other_sources).plan()
+        if not (other.difference or other.unfit):
+            return other
 
-        is_rewired = not (self._has_unpaired or unfit) and self._is_rewired()
-        must_match = (edit.is_rearranged or is_rewired) and not self._is_waived(difference)
-        shifts = partial(bias_shifts, self._old.trace, edit.silent, removed_inputs)
-        return ModuleChange(
-            moves=moves,
-            unfit={name: self._describe_mismatch(name) for name in unfit},
-            difference=difference,
-            is_rejected=bool(difference) and must_match,
-            shifts=shifts if removed_inputs else None,
-        )
+    # A layer with another name and another effect has replaced the one whose weights it got.
+    is_replaced = sources != by_name and edit.is_empty
+    return change._replace(has_other_layers=change.has_other_layers or is_replaced)
 
-    def _match_variables(self) -> dict[str, VariableMatch]:
-        edit = self._edit
-        gone = edit.changed | edit.resized | edit.bits.several("variable", self._dropped)
-        return {
-            name: match_variable(self._old.axes[source], self._new.axes[name], edit, gone)
-            for name, source in self._sources.items()
-        }
 
-    def _doubtful_variables(self) -> Iterator[str]:
-        """Yield the variables whose stored weights may not fit their new inputs."""
-        shifted_sizes = self._shifted_axis_sizes()
-        for name, match in self._matches.items():
-            has_owners = name in self._new.known and self._sources[name] in self._old.known
-            fits = match.is_explained if has_owners else not self._is_resized(name)
+def _with_buffers(change: ModuleChange, new: Trace, kept: Mapping[str, str]) -> ModuleChange:
+    """Add the moves of the buffers that are not among the trace's variables."""
+    moves = dict(change.moves)
+    for name in new.constant_buffers:
+        moves[name] = whole_move(kept[name], new.shapes[name]) if name in kept else FRESH
+    return change._replace(moves=moves)
 
-            # A layer in a branch that was not traced may read the inputs that moved elsewhere.
-            shape = self._new.trace.variables[name]
-            may_shift = name not in self._new.known and not shifted_sizes.isdisjoint(shape)
-            if (may_shift or not fits) and name not in self._edit.reset:
-                yield name
 
-    def _shifted_axis_sizes(self) -> set[int]:
-        """Return the sizes of the axes along which rearranged inputs have added or moved an index."""
-        has_other_cause = self._has_unpaired or self._edit.reset or self._edit.resized
-        if has_other_cause and not self._edit.is_rearranged:
-            return set()
+def _without_derived_buffers(
+    change: ModuleChange, old: Trace, new: Trace, edit: JobEdit
+) -> ModuleChange:
+    """Let masks follow the features also in a module with its own statistics, where they count as variables."""
+    moves = dict(change.moves)
+    unfit = dict(change.unfit)
+    for name, buffer in new.buffers.items():
+        stored = old.buffers.get(moves[name].source or "")
+        if stored and buffer.origin == "computed" and follows_job(stored, buffer, edit):
+            moves[name] = FRESH
+            unfit.pop(name, None)
+    return change._replace(moves=moves, unfit=unfit)
 
-        sizes = set()
-        for name, match in self._matches.items():
-            for size, axis in zip(self._new.trace.variables[name], match.axes, strict=False):
-                if not axis.is_in_place(size):
-                    sizes.add(size)
-        return sizes
 
-    def _removed_inputs(self) -> dict[str, I64]:
-        """Return the indexes of removed inputs along the last axis of stored variables."""
-        return {
-            self._sources[name]: match.removed_inputs
-            for name, match in self._matches.items()
-            if match.removed_inputs.size and self._sources[name] in self._old.first_results
-        }
-
-    def _is_traced(self, name: str) -> bool:
-        return name in self._new.first_results and self._sources[name] in self._old.first_results
-
-    def _is_resized(self, name: str) -> bool:
-        stored_shape = self._old.trace.variables[self._sources[name]]
-        shape = self._new.trace.variables[name]
-        return (stored_shape or (1,)) != (shape or (1,))
-
-    def _describe_mismatch(self, name: str) -> str:
-        problem = "its stored weights were trained on other inputs"
-        if self._is_resized(name):
-            stored_shape = self._old.trace.variables[self._sources[name]]
-            shape = self._new.trace.variables[name]
-            problem = f"shape is {[*shape]} in the job, {[*stored_shape]} in the store"
-
-        causes = [] if self._is_traced(name) else self._new.omissions or self._old.omissions
-        return "; ".join([problem, _DECLARE, *causes[:1]])
-
-    def _is_waived(self, difference: str) -> bool:
-        """Return whether the user accepts other predictions, by a declaration or a reset."""
-        is_declared = self._new.trace.is_approximate and difference != NO_TRACE
-        return is_declared or not self._edit.reset.isdisjoint(self._old.axes)
-
-    def _is_rewired(self) -> bool:
-        """Return whether an edit rearranges inputs. Other edits are meant to change the predictions."""
-        before = re.sub(r"number=\d+", "", str(self._old.trace.steps))
-        now = re.sub(r"number=\d+", "", str(self._new.trace.steps))
-        has_same_inputs = not self._edit.resized | self._edit.changed
-        if before == now and self._old.first_results and has_same_inputs:
-            return True  # the same operations have other operands
-
-        axes = (axis for match in self._matches.values() for axis in match.axes)
-        return any((np.diff(axis.stored) < 0).any() for axis in axes)
+def _with_resets(change: ModuleChange, new: Trace, reset: frozenset[str]) -> ModuleChange:
+    names = [name for name, move in change.moves.items() if name in reset or move.source in reset]
+    untrained = {name for name in names if new.may_serve(name) and not name.startswith(BUFFER)}
+    return change._replace(
+        moves={**change.moves, **dict.fromkeys(names, FRESH)},
+        unfit={name: reason for name, reason in change.unfit.items() if name not in names},
+        untrained=tuple(sorted(untrained.union(change.untrained))),
+    )

@@ -8,9 +8,10 @@ import numpy as np
 
 from trilith.model.model import BUFFER
 from trilith.model.pytorch.changes.biases import bias_shifts
-from trilith.model.pytorch.changes.examples import example_inputs
+from trilith.model.pytorch.changes.examples import EXAMPLES, example_inputs
 from trilith.model.pytorch.changes.interpreter import run_trace
 from trilith.model.pytorch.changes.trace import describe_error
+from trilith.model.pytorch.module import import_torch
 from trilith.ps.store.module_change import AxisIndexes
 
 if TYPE_CHECKING:
@@ -24,9 +25,10 @@ if TYPE_CHECKING:
 
 # Relative to the largest logit. Sums in another order differ by about 1e-6.
 _TOLERANCE = 3e-5
-NO_TRACE = (
-    "the store has no trace of the previous module. Train once with the previous job file and code, "
-    "which saves one"
+_ADVICE = (
+    "Read features by name, and change layers in a separate run. If weights follow the features, declare "
+    "them in the module's feature_axes. If even an input of zeros has an effect, as in a LayerNorm over all "
+    "features, declare approximate_changes = True"
 )
 
 
@@ -42,23 +44,24 @@ class Outcome(NamedTuple):
 
 
 class Trial:
-    """One conversion of the old version's random weights. It overwrites the weights of both versions."""
+    """One conversion of the old version's random weights."""
 
     def __init__(
         self, old: Version, new: Version, edit: JobEdit, moves: Mapping[str, Move]
     ) -> None:
-        self._old = old
-        self._new = new
+        self._old = old.with_own_weights()
+        self._new = new.with_own_weights()
         self._edit = edit
         self._moves = moves
         self._zeroed: dict[str, list[AxisIndexes]] = {}
 
     def run(self, removed_inputs: Mapping[str, I64]) -> Outcome:
         """Convert the weights and compare the logits. See bias_shifts() for the argument."""
-        if failure := self._new.trace.failure or self._old.trace.failure:
-            return Outcome({}, f"the module's operations cannot be traced ({failure})")
-        if not self._old.trace.steps:
-            return Outcome({}, NO_TRACE)
+        for trace in (self._new.trace, self._old.trace):
+            if not trace.steps:
+                return Outcome({}, trace.describe_failure())
+        if self._new.labels and not self._edit.kept_labels:
+            return Outcome({}, "the module predicts none of the stored labels")
 
         try:
             self._copy_weights()
@@ -122,7 +125,7 @@ class Trial:
 
         move = self._moves[name]
         shape = self._new.trace.variables[name] or (1,)
-        if move.source is None and self._edit.changed:
+        if move.source is None and self._edit.silent:
             yield AxisIndexes(0, np.arange(shape[0]))
 
         for axis in reversed(range(len(move.axes))):
@@ -137,7 +140,9 @@ class Trial:
         # A term without weights, as in an FM, sees an added feature unless that is silent too.
         attempts = (self._logits(self._new, features) for features in ((), silent))
         if not any(_are_close(expected, logits) for logits in attempts):
-            return self._locate_difference()
+            difference = self._locate_difference()
+            needs_advice = silent and not (self._new.trace.is_approximate or self._edit.reset)
+            return f"{difference}. {_ADVICE}" if needs_advice else difference
 
         # Zeros that cut off all inputs would match any stored module that has lost all its inputs.
         is_constant = expected.equal(expected.roll(1, 0))
@@ -152,10 +157,11 @@ class Trial:
 
         for name, number in self._new.first_results.items():
             move = self._moves[name]
-            if move.source not in self._old.first_results:
-                continue
+            stored_number = self._old.first_results.get(move.source or "", len(old_tensors))
+            if number >= len(new_tensors) or stored_number >= len(old_tensors):
+                continue  # one of the two predictions does not use the layer
 
-            before = old_tensors[self._old.first_results[move.source]]
+            before = old_tensors[stored_number]
             now = new_tensors[number]
             has_same_outputs = before.shape == now.shape and np.array_equal(*move.axes[0])
             if has_same_outputs and not _are_close(before, now):
@@ -164,10 +170,17 @@ class Trial:
 
     def _tensors(self, version: Version, silent: Collection[str]) -> list[Tensor]:
         inputs = example_inputs(version.trace.inputs, silent)
-        return run_trace(version.trace, inputs, version.weights)
+        # The sum of the linear weights is comparable only if the features are the same.
+        linear = None if self._edit.silent else import_torch().linspace(-1, 1, EXAMPLES)
+        return run_trace(version.trace, inputs, version.weights, linear=linear, ends_at_logits=True)
 
     def _logits(self, version: Version, silent: Collection[str] = ()) -> Tensor:
-        return self._tensors(version, silent)[version.trace.logits]
+        """Return the logits of the labels that both versions have, in the job's order."""
+        logits = self._tensors(version, silent)[version.trace.logits]
+        if not version.labels:
+            return logits
+        kept = [label for label in self._new.labels if label in self._old.labels]
+        return logits[:, [version.labels.index(label) for label in kept]]
 
 
 def _are_close(expected: Tensor, actual: Tensor) -> bool:

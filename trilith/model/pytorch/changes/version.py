@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import math
 import re
+from copy import copy
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.model.pytorch.changes.flow import Flow
 from trilith.model.pytorch.changes.owner_sets import UNREAD, intersection
-from trilith.model.pytorch.changes.owners import VariableOwners, infer_owners
+from trilith.model.pytorch.changes.owners import VariableOwners, infer_labels, infer_owners
 from trilith.model.pytorch.changes.trace import describe_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.model.pytorch.changes.owner_sets import OwnerBits, OwnerSet, OwnerSets
+    from trilith.model.pytorch.changes.job_edit import JobEdit
+    from trilith.model.pytorch.changes.owner_sets import OwnerSet, OwnerSets
     from trilith.model.pytorch.changes.trace import Trace
 
 # These match the key of a ModuleDict and the index of a ModuleList in a variable's name, after group 1.
@@ -27,36 +29,68 @@ _MEMBER_PATTERNS = (r"(?<=\.)(\w+\.)\w+(?=\.\w+\.)", r"(\.)\d+")
 class Version:
     """A trace with random weights, and the owners of all its variables.
 
+    labels: The owner of each output, if the labels have changed.
     axes: For each axis of each variable, the owners of each index.
     known: The variables whose owners are inferred or declared. All others have empty sets.
     first_results: See VariableOwners.
     omissions: The reasons for which some owners are unknown.
     """
 
-    def __init__(self, trace: Trace, bits: OwnerBits, seed: int) -> None:
+    def __init__(self, trace: Trace, edit: JobEdit, *, is_stored: bool) -> None:
         self.trace = trace
-        self.weights = _random_weights(trace, seed)
+        self.labels = edit.stored_labels if is_stored else edit.job_labels
+        self.weights = _random_weights(trace, seed=0 if is_stored else 1)
         self.omissions = [*trace.omissions]
-        self._bits = bits
+        self._edit = edit
+        self._bits = edit.bits
 
-        owners = self._infer_owners()
+        owners, affected_labels = self._infer_owners()
         inferred = _share_with_siblings(trace, owners.axes)
         self.first_results = owners.first_results
         self.known = {*inferred, *trace.declared}
         self.axes = {name: self._complete_axes(name, inferred) for name in trace.variables}
+        if affected_labels:
+            self._add_labels(affected_labels)
 
     def owners_of(self, name: str) -> OwnerSet:
-        """Return the features that own a whole variable, as in a layer for one feature."""
-        return intersection(self.axes[name][0]) & self._bits.every("feature")
+        """Return the features and labels that own a whole variable, as in the tower of one label."""
+        return intersection(self.axes[name][0]) & self._edit.features_and_labels
 
-    def _infer_owners(self) -> VariableOwners:
+    def with_own_weights(self) -> Version:
+        """Return a copy whose weights may be modified."""
+        version = copy(self)
+        version.weights = {name: values.copy() for name, values in self.weights.items()}
+        return version
+
+    def _infer_owners(self) -> tuple[VariableOwners, dict[str, list[OwnerSets]]]:
+        """Return the results of infer_owners() and infer_labels(), which are empty if they fail."""
+        if not self.trace.steps:
+            self.omissions.append(self.trace.describe_failure())
+            return VariableOwners({}, {}), {}
+
         try:
             flow = Flow(self.trace, self.weights, self._bits)
-            self.omissions += flow.omissions
-            return infer_owners(flow, self._bits.every("feature"))
+            owners = infer_owners(flow, self._bits.every("feature"))
+            labels = infer_labels(flow, self.labels) if self.labels else {}
         except Exception as error:  # noqa: BLE001  # without owners, declared axes can still change
             self.omissions.append(f"the inputs cannot be traced ({describe_error(error)})")
-            return VariableOwners({}, {})
+            return VariableOwners({}, {}), {}
+
+        self.omissions += flow.omissions
+        return owners, labels
+
+    def _add_labels(self, affected: Mapping[str, list[OwnerSets]]) -> None:
+        label_owners = np.frompyfunc(self._edit.label_owners, 1, 1)
+        for name, shape in self.trace.variables.items():
+            if name in affected:
+                axes = affected[name]
+            elif shape == (len(self.labels),) and not name.endswith(".bias"):
+                axes = [np.array(self.labels, object)]  # the loss has a weight for each label
+            else:
+                continue
+
+            for axis, labels in enumerate(axes):
+                self.axes[name][axis] |= label_owners(labels)
 
     def _complete_axes(self, name: str, inferred: Mapping[str, list[OwnerSets]]) -> list[OwnerSets]:
         if name in inferred:
