@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from tests.e2e.exported import check_export
+from tests.e2e.exported import export as export_command
 from tests.e2e.shop import (
     BEFORE,
     BRAND,
@@ -410,3 +411,7 @@ def test_a_graph_that_differs_with_trained_weights_is_neither_served_nor_exporte
     for _ in range(20):
         np.testing.assert_array_equal(predictor.predict(requested).probabilities, by_torch)
     assert caplog.text.count("different logits after export to ONNX, for real inputs") == 1
+
+    result = export_command(job, "--format", "onnx", "--job", job)
+    assert result.exit_code != 0
+    assert "for real inputs" in " ".join(result.output.split())
