@@ -17,6 +17,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.layer_sync import has_large_layers
 from trilith.ps.shard.shard import Shard
+from trilith.worker.accounting.recent_batches import RecentBatches
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
@@ -66,6 +67,12 @@ class ModelParts:
     plans_pushes: bool = False
     make_recommender: Callable[[], Recommends] | None = None
     stride: int = 1
+
+    def make_recent_batches(self, share: float = 1.0) -> RecentBatches:
+        """Return an empty buffer for a share of the job's recent examples."""
+        return RecentBatches(
+            self.layout, self.shards[0], is_recommender=self.plans_pushes, share=share
+        )
 
 
 class LearnerFactory:

@@ -22,6 +22,7 @@ from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.reporting.heartbeat import BEAT_S
 from trilith.worker.reporting.heartbeat_thread import HeartbeatThread
+from trilith.worker.reporting.sample_reporter import SampleReporter
 
 if TYPE_CHECKING:
     import threading
@@ -85,12 +86,14 @@ class WorkerLoop:
         on_batch: BatchObserver | None = None,
         on_scored: ScoreObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
+        reports_examples: bool = False,
     ) -> None:
         """Create the worker loop. `connect` must create a handle to a shard leader without calling it.
 
         coordination: Must raise JobBusyError within its own deadline if the coordinator is unreachable.
         beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
         unread: Returns why the source is currently unreadable, or None.
+        reports_examples: Whether heartbeats carry a sample of recent examples, for the job's store.
         """
         stages, layout = StageTimer(clock), parts.layout
         self.identity = identity
@@ -125,6 +128,8 @@ class WorkerLoop:
             on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
+        self._make_recent_batches = parts.make_recent_batches if reports_examples else None
+        self._sample_reporter: SampleReporter | None = None
         # The shard leaders on which this worker last claimed its partitions.
         self._leaders: tuple[Leader | None, ...] = ()
         # Whether the worker has trained to the end of its partitions since that claim.
@@ -148,7 +153,7 @@ class WorkerLoop:
             try:
                 while (desired := self._next_desired_state(stop)) is not None:
                     self._reconcile(desired, stop)
-                self._snapshot_state()
+                self._snapshot_state(is_pausing=True)
                 self._heartbeats.deliver(_POLL_S + self._beat_s)
             finally:
                 self._connections.close()
@@ -208,7 +213,7 @@ class WorkerLoop:
         error: Exception | None = None,
     ) -> None:
         """Report the worker's status, then wait briefly for new instructions from the coordinator."""
-        self._snapshot_state()
+        self._snapshot_state(is_pausing=True)
         if barrier is not None and phase == "waiting":
             phase = "held"
         self._heartbeats.set_phase(seen, phase, barrier=barrier, error=error)
@@ -226,7 +231,7 @@ class WorkerLoop:
         """
         now_s = self._clock.monotonic_s()
         if self._stream is not None:
-            self._snapshot_state()
+            self._snapshot_state(is_pausing=True)
             if self._releasing_since_s is None:
                 self._releasing_since_s = now_s
             is_reported = self._heartbeats.deliver(_POLL_S)
@@ -238,6 +243,7 @@ class WorkerLoop:
         before = self._stream
         self._stream, self._has_ended, self._stop_reason = None, False, None
         self._attempts = self._invalid_records = 0
+        self._sample_reporter = None
         if assignment is None:
             self._heartbeats.set_assignment(None, None)
             return
@@ -251,6 +257,11 @@ class WorkerLoop:
         state = None if assignment.is_idle else self._stream.state
         self._heartbeats.set_assignment(self._stream.assignment, state)
         self._reported_batches = self._counted_batches = self._stream.batches
+
+        if self._make_recent_batches is not None:
+            batches = self._make_recent_batches(assignment.share)
+            self._stream.ledger.recent_batches = batches
+            self._sample_reporter = SampleReporter(batches, self._heartbeats, self._clock)
 
     def _build_stream(
         self, assignment: Assignment, before: AssignedStream | None
@@ -365,6 +376,9 @@ class WorkerLoop:
     def _report_progress(self) -> None:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
+            self._report_examples(
+                at_once=False
+            )  # the sample may become due while the stream is idle
             return
         if self._clock.monotonic_s() - self._state_at_s >= self._state_every_s:
             self._snapshot_state()
@@ -372,7 +386,12 @@ class WorkerLoop:
             self._counted_batches = stream.batches
             self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
 
-    def _snapshot_state(self) -> None:
+    def _report_examples(self, *, at_once: bool) -> None:
+        if self._sample_reporter is not None:
+            self._sample_reporter.report(at_once=at_once)
+
+    def _snapshot_state(self, *, is_pausing: bool = False) -> None:
+        self._report_examples(at_once=is_pausing)
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return

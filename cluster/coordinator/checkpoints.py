@@ -161,7 +161,7 @@ class Checkpoints:
         """Commit a checkpoint of the updates since the last checkpoint.
 
         1. Create a model version on all shards, between two batches if the workers pause for checkpoints.
-        2. Have all shard leaders write their unsaved changes in parallel.
+        2. Have all shard leaders write their unsaved changes in parallel. Save the recent examples if they are due.
         3. If the workers did not pause, wait briefly for their metrics.
         4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
 
@@ -236,6 +236,7 @@ class Checkpoints:
         saved.is_cut, saved.counted = is_cut, counted
         crash_point("checkpoint.save")
         self._save_shards(saved, whole=whole, requested=requested)
+        job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
         return saved
 
     def _sealing_lock(self) -> AbstractContextManager[object]:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.members import Members
     from trilith.cluster.coordinator.ownership import PartitionOwnership
     from trilith.cluster.coordinator.store import JobStore
+    from trilith.cluster.coordinator.stored_sample import StoredSample
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus
@@ -165,6 +166,7 @@ class CoordinatorContext:
     publishing: Publishing
     lifecycle: Lifecycle
     deletions: DeletionList
+    sample: StoredSample
 
     @property
     def term(self) -> int:

@@ -50,7 +50,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
     1. Remove the IDs' own rows, except their histories. The other steps wait until the job `may_save` checkpoints.
     2. Pause the workers once, after which none has a record of these IDs in flight.
     3. Remove the IDs' pairs with items, and then their histories. Commit a checkpoint after each.
-    4. Save the last checkpoint's epoch with the IDs.
+    4. Rewrite the store's recent examples without the IDs, and save the last checkpoint's epoch with the IDs.
 
     Blocking checkpoints keeps a step apart from rollbacks and resharding.
     """
@@ -83,4 +83,5 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
             if job.leaders.routing_table.version != leaders:
                 return
             if names == USER_TABLES:  # 4
+                job.sample.save()
                 job.deletions.change(methodcaller("with_ids", pending, epoch))

@@ -57,6 +57,7 @@ class HeartbeatHandler:
         ):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
         before = job.members.last_heartbeat(heartbeat.worker)
+        job.sample.record(heartbeat)  # first, because the next line may wake a checkpoint
         job.members.record(heartbeat)
         if heartbeat.suspects:
             self._supervisor.report_unresponsive(

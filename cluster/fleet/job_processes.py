@@ -87,6 +87,7 @@ def make_worker(
         on_batch=on_batch,
         on_scored=on_scored,
         unread=unread,
+        reports_examples=plan.store is not None,
     )
 
 

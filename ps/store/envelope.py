@@ -39,6 +39,7 @@ class FileKind(IntEnum):
     DELETIONS = 9
     WITHDRAWALS = 10
     GRAPH = 11
+    RECENT_EXAMPLES = 12
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

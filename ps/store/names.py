@@ -16,6 +16,7 @@ serving.models                                 the models to serve, and any paus
 deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
+recent.examples                                a sample of the latest training examples
 waiting/…                                      what a replay served, until the labels arrive
 graphs/KEY.graph, graphs/KEY.PERIOD.claim      a cached ONNX export, and a server's claim to make it
 store.lock                                     held by the live writer (local stores only)
@@ -45,12 +46,15 @@ DELETIONS = "deletions"
 ADDRESSES = "replicas.addresses"
 LOCK = "store.lock"
 GUARD = "guard.state"
+RECENT_EXAMPLES = "recent.examples"
 GRAPHS = "graphs"
 WAITING = "waiting"
 # The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
 # The prefix of the other snapshots that keep the checkpoints which replicas serve during a pause or hold.
 HELD_BY = "held-by-"
+# The prefix of the automatic snapshot of a model from before a change.
+BEFORE_CHANGE = "before-change-"
 
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
@@ -155,7 +159,17 @@ def is_store_file(name: str) -> bool:
         parse_fencing_token(name),
         parse_snapshot(name),
     )
-    expected = {IDENTITY, DEFINITION, ORIGIN, PARTITIONS, LOCK, SERVING, GUARD, ADDRESSES}
+    expected = {
+        IDENTITY,
+        DEFINITION,
+        ORIGIN,
+        PARTITIONS,
+        LOCK,
+        SERVING,
+        GUARD,
+        ADDRESSES,
+        RECENT_EXAMPLES,
+    }
     if _VERSIONED.fullmatch(name):
         return True
     if at is not None:

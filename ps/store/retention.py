@@ -16,6 +16,7 @@ from trilith.ps.store.names import (
     BLOCKS,
     LEASES,
     MANIFESTS,
+    RECENT_EXAMPLES,
     RETIRED,
     base_name,
     block_end_version,
@@ -108,7 +109,11 @@ def plan_pruning(
         leftovers=(
             *(manifest_name(at) for at in _old_damaged_checkpoints(inventory, kept)),
             *(lease_name(generation) for generation in inventory.fencing_tokens[:-_LEASES_KEPT]),
-            *(name for name in unfinished if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED))),
+            *(
+                name
+                for name in unfinished
+                if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED, RECENT_EXAMPLES))
+            ),
         ),
         bytes=sum(size for _, size in files),
         doubtful=len((_possibly_expired(order, limits.age_s, now_us) - too_old) & kept - pinned),

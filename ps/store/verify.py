@@ -10,6 +10,7 @@ from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileE
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.definition import read_definition
 from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.envelope import FileKind, decode_record
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.lease_record import check_lease_file
@@ -20,6 +21,7 @@ from trilith.ps.store.names import (
     IDENTITY,
     LEASES,
     PARTITIONS,
+    RECENT_EXAMPLES,
     RETIRED,
     SERVING,
     WITHDRAWALS,
@@ -170,6 +172,7 @@ class _Verification:
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
+        self._run_check(RECENT_EXAMPLES, self._check_recent_examples)
         for folder, read in ((WITHDRAWALS, read_withdrawals), (DELETIONS, read_deletions)):
             if files := self.location.list(folder):
                 self._run_check(files[-1].name, partial(read, self.location))
@@ -224,6 +227,10 @@ class _Verification:
     def _check_identity(self) -> None:
         if read_identity(self.location) is None:
             raise FileMissingError(self.location.url, IDENTITY)
+
+    def _check_recent_examples(self) -> None:
+        data = self.location.read(RECENT_EXAMPLES)
+        decode_record(FileKind.RECENT_EXAMPLES, data, RECENT_EXAMPLES)
 
     def _run_check(self, name: str, check: Callable[[], object]) -> None:
         try:

@@ -30,9 +30,11 @@ from trilith.job import load_job
 from trilith.job.planner import resolve_job_config
 from trilith.model.features import ENRICHERS, KINDS
 from trilith.model.features.counted import CountingEnricher
-from trilith.model.fids import STRANGER_SALT, value_identity
+from trilith.model.fids import IDENTITY_MASK, STRANGER_SALT, value_identity
 from trilith.model.models.registry import MODELS
 from trilith.model.pipeline import STAGES, Pipeline
+from trilith.model.recent_examples import RecentExamples
+from trilith.ps.store.names import RECENT_EXAMPLES
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import row_wise_request
 from trilith.worker.accounting.state import read_worker_state
@@ -142,6 +144,14 @@ def user_responses(model, copied, predictor, user):
     }
 
 
+def sampled_users(job):
+    """Return the user of each example in the store's file, without applying the list of deletions."""
+    file = job.with_name("store") / RECENT_EXAMPLES
+    if not file.exists():
+        return []
+    return (RecentExamples.decode(file.read_bytes()).ids["user"].fids & IDENTITY_MASK).tolist()
+
+
 def test_the_jobs_have_every_kind(tmp_path):
     kinds = {MODELS["counting"]}  # a probe for tests, which makes no predictions
     for name, keys in JOBS.items():
@@ -159,7 +169,11 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     train(job := write_job(tmp_path, JOBS[name]))
     ada, bob, stranger = responses(job, ADA, BOB, STRANGER)
     assert not [path for path in ada if np.array_equal(ada[path], stranger[path])]
+    has_sample = name not in ("next item", "feed")
+    users = [value_identity(record["user"]) for record in LOG] if has_sample else []
+    assert sampled_users(job) == users
     assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    assert sampled_users(job) == [user for user in users if user != value_identity(ADA)]
     np.testing.assert_equal(responses(job, ADA, BOB), [stranger, bob])
     shown = repr(trilith.load(tmp_path / "store").metrics)
     assert (ADA in shown, BOB in shown) == (False, name != "next item")

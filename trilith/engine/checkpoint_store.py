@@ -19,6 +19,7 @@ from trilith.base.errors import (
 from trilith.base.redaction import redact_url
 from trilith.base.units import RoutineMessage
 from trilith.engine.warm_start import write_warm_start
+from trilith.model.recent_examples import write_recent_examples
 from trilith.ps.block.block import Cursor
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.status import StoreStatus
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.engine.warm_start import WarmStart
+    from trilith.model.recent_examples import RecentExamples
     from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
@@ -344,6 +346,16 @@ class CheckpointStore:
         stored = self._deletions = write_deletions(self.location, deletions, self.term)
         self._lease.check()  # a successor may have read the previous version
         return stored
+
+    @property
+    def deleted_ids(self) -> Mapping[str, U64]:
+        """The deleted IDs by column, as they were last read or saved."""
+        return self._deletions.ids
+
+    def save_recent_examples(self, sample: RecentExamples) -> None:
+        """Replace the store's sample, leaving out `deleted_ids`. Raises FencedError, StoreUnavailableError."""
+        self._lease.check()
+        write_recent_examples(self.location, sample.without_deleted(self.deleted_ids))
 
     def read_serving_record(self) -> ServingRecord:
         """Read the record of the models that the job serves. Raises StoreError."""

@@ -17,10 +17,12 @@ from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
+from trilith.model.recent_examples import RecentExamples
 from trilith.ps.client import RoutingClient
 from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
+from trilith.ps.store.description import describe_model
 from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.worker.accounting.quarantine import Quarantine
@@ -91,9 +93,8 @@ class Engine:
         # Compares a new model's import with some data, and returns whether that had enough records.
         self.match_import: Callable[[Plan], bool] | None = None
         features, settings = spec.examples.features, spec.train
-        self._loop = BatchLoop(
-            spec.make_model(), spec.parts(), self._open, settings, StageTimer(clock)
-        )
+        parts = spec.parts()
+        self._loop = BatchLoop(spec.make_model(), parts, self._open, settings, StageTimer(clock))
         self.learners = self._loop.learners
         frozen = None
         if (frozen_s := settings.metrics.frozen_s) is not None:
@@ -109,6 +110,9 @@ class Engine:
             frozen=frozen,
         )
         self._reading: _TrainingInput | None = None
+        self._adopted_examples = RecentExamples()
+        self._recent_batches = parts.make_recent_batches()
+        self.ledger.recent_batches = self._recent_batches
 
     @classmethod
     def from_restored_shards(
@@ -188,6 +192,15 @@ class Engine:
             self.ledger.validating = True
             self.ledger.drop_partitions(self.tables.detach_offsets())
             self.clear_removal_log()
+
+    def recent_examples(self) -> RecentExamples:
+        """Return the latest examples that the model trained on, here or before it was loaded."""
+        earlier = self._adopted_examples.without_deleted(self.deletions.ids)
+        return earlier.extended([self._recent_batches.sample()])
+
+    def adopt_recent_examples(self, sample: RecentExamples) -> None:
+        """Continue the sample of the store that the model came from."""
+        self._adopted_examples = sample.named_as(describe_model(self.spec.shards))
 
     def adopt_deletions(self, deletions: Deletions) -> None:
         """Remove the own rows of deleted IDs, now and after all training, and skip their records."""

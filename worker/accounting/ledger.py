@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Spans
     from trilith.worker.accounting.quarantine import Quarantine
+    from trilith.worker.accounting.recent_batches import RecentBatches
     from trilith.worker.guard.observer import StreamObserver
     from trilith.worker.learning.frozen_model import FrozenModel
     from trilith.worker.metrics.groups import GroupKeys
@@ -61,6 +62,7 @@ class Ledger:
     positions: The offset counted so far in each partition. Records before it are not counted again.
     event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind that time.
     warn: Reports the warnings that come with batches (PreparedBatch.notes). Each text is reported once.
+    recent_batches: If set, it gets each new batch of the first pass, without replayed examples.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class Ledger:
         self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
         self._warned: set[str] = set()
         self.validating = True
+        self.recent_batches: RecentBatches | None = None
         self.examples = self.event_ts_us = 0
         self.counters = TrainingCounters()
         self.positions: Positions = {}
@@ -230,6 +233,8 @@ class Ledger:
             return 0
         if not is_new or learned.probabilities is None or batch.labels is None:
             return 0
+        if self.recent_batches is not None and self.validating:
+            self.recent_batches.record(prepared, learned)
         at_training, labels = learned.probabilities, batch.labels
         unshrunk = at_training if learned.unshrunk is None else learned.unshrunk
         if batch.sampling is not None:

@@ -14,7 +14,7 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
 from trilith.model.pipeline import Pipeline
 from trilith.model.record_kinds import Effect, Kind
-from trilith.worker.learning.step import Compensation, compute_checked_step
+from trilith.worker.learning.step import Compensation, PredictedBatch, compute_checked_step
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -78,10 +78,12 @@ class ScorerTraining:
             labels = np.column_stack([labels, shown.labels])
         if (slates := prepared.slates) is not None:  # add a one-item slate for each late label
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
-        trained = self._gradients(
-            Inputs(replace(batch, labels=labels), lookups, pulled.rows, pulled.dense, slates=slates)
-        )
+        batch = replace(batch, labels=labels)
+        trained = self._gradients(Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates))
         step = replace(step, rows=trained.rows, dense=trained.dense)
+        if trained.dropped is None and trained.spoilers is None:
+            numbers = np.arange(batch.size) if slates is None else slates
+            step = replace(step, scorer_batch=PredictedBatch(batch, trained.probabilities, numbers))
         return self._compensation.apply_to(step, prepared, pulled)
 
     def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:

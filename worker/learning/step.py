@@ -51,6 +51,14 @@ class BatchState(NamedTuple):
 NO_STATE = BatchState()
 
 
+class PredictedBatch(NamedTuple):
+    """A labeled batch, with the predictions from before training and each example's slate number."""
+
+    batch: Batch
+    predictions: F32
+    slates: I64
+
+
 @dataclass(frozen=True, slots=True)
 class BatchResult:
     """The result of training on a batch.
@@ -63,6 +71,7 @@ class BatchResult:
     metrics_unit: The metrics divide the example weights by this number, which brings them to a common scale.
     unshrunk: The predictions before model.stages.floor shrank them toward the base rate, or None if it did not.
     labels: A feed's clicks, which it predicts instead of Batch.labels. They are NaN except for impressions.
+    scorer_batch: The examples that a feed's scorer trained on, if any.
     """
 
     probabilities: F32 | None
@@ -73,6 +82,7 @@ class BatchResult:
     metrics_unit: float = 1.0
     unshrunk: F32 | None = None
     labels: F32 | None = None
+    scorer_batch: PredictedBatch | None = None
 
     def truncate(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
@@ -111,6 +121,7 @@ class TrainingStep:
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
     metrics_unit: float = 1.0
     unshrunk: F32 | None = None
+    scorer_batch: PredictedBatch | None = None
 
     def without_gradients(self, reason: str) -> TrainingStep:
         """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
@@ -145,6 +156,7 @@ class TrainingStep:
             gradients=self.dense,
             metrics_unit=self.metrics_unit,
             unshrunk=self.unshrunk,
+            scorer_batch=self.scorer_batch,
         )
 
 

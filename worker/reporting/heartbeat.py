@@ -61,6 +61,12 @@ class Assignment:
         """Whether other workers own all partitions."""
         return self.partitions_in_job > 0 and not self.partitions
 
+    @property
+    def share(self) -> float:
+        """The worker's share of the stream, if all partitions are equally busy."""
+        owned = len(self.partitions)
+        return owned / max(1, owned, self.partitions_in_job) / self.members
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerHeartbeat:
@@ -75,6 +81,7 @@ class WorkerHeartbeat:
     error, unread: Why the worker failed, which stops the job, and why its source is currently unreadable.
     stalled_at: The stage at which training has stalled.
     routing_version: The version of the routing table under which `phase` was reached.
+    recent_examples: The assignment's latest examples (model.recent_examples), encoded. Empty if there are none yet.
     """
 
     worker: int
@@ -110,6 +117,7 @@ class WorkerHeartbeat:
         "How far a worker has fallen behind since it last reached the end of a live stream.",
         default=0.0,
     )
+    recent_examples: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)

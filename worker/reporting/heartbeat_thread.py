@@ -199,6 +199,11 @@ class HeartbeatThread:
                 self.request_heartbeat()
             self._quiet_beats = 0
 
+    def set_recent_examples(self, encoded: bytes) -> None:
+        """Set the sample of examples that heartbeats report."""
+        with self._changed:
+            self._state = replace(self._state, recent_examples=encoded)
+
     def ack_state_request(self, state_request: int) -> None:
         """Report that the worker state is up to date for the coordinator's checkpoint request number."""
         with self._changed:

@@ -23,6 +23,7 @@ from trilith.ps.store.names import (
     IDENTITY,
     LEASES,
     LOCK,
+    RECENT_EXAMPLES,
     RETIRED,
     WITHDRAWALS,
     manifest_name,
@@ -57,6 +58,7 @@ _PIECE_BYTES = 8 << 20
 _PARTS_OF_A_COPY = (
     IDENTITY,
     LOCK,
+    RECENT_EXAMPLES,
     f"{LEASES}/",
     f"{BLOCKS}/",
     f"{BASES}/",
@@ -166,12 +168,15 @@ def export(
     """Copy a checkpoint to a new store, and return the number of files and bytes.
 
     1. Take the destination's lease.
-    2. Copy the checkpoint's files, and the current withdrawals.
+    2. Copy the checkpoint's files, and the current withdrawals, deletions and recent examples.
     3. Write the manifest.
 
     A copy interrupted before step 3 has no checkpoint and can be repeated. Raises SpecError if the
     destination is inside a store or is not empty, or StoreError.
     """
+    # Imported lazily, because loading its kernels is too slow for the other commands.
+    from trilith.model.recent_examples import read_intact_examples, write_recent_examples
+
     _check_destination(source, destination)
     names = manifest_file_names(manifest)
     sizes = source.sizes(names)
@@ -189,6 +194,8 @@ def export(
                     on_progress(done, total)
         if (deletions := read_deletions(source).as_of(manifest.at.epoch)).ids:
             write_deletions(destination, replace(deletions, version=0), lease.fencing_token)
+        examples = read_intact_examples(source).named_as(manifest.description)
+        write_recent_examples(destination, examples)
         lease.check()
         encoded = encode_manifest(manifest)
         destination.write(manifest_name(manifest.at), [encoded])  # 3

@@ -27,6 +27,7 @@ from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.store import NoStore
+from trilith.cluster.coordinator.stored_sample import StoredSample
 from trilith.ingest.stream.source import Source
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
@@ -109,6 +110,7 @@ class Job:
             CodeVersionCheck("code", self.notify),
         )
         self.deletions = DeletionList(self.store, None)
+        self.sample = StoredSample(self.store, None, clock)
         self.fanout = self.saving = Fanout()
         self.layout = ShardLayout(
             tuple(SimpleNamespace(model="ctr", shard=shard, dense=()) for shard in range(shards))
