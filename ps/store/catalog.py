@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -16,6 +18,7 @@ from trilith.base.errors import (
     SpecError,
 )
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.fallback import describe_fallback
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import Inventory, age_sort_key, blocks_added, newest_first
 from trilith.ps.store.lease_record import fencing_tokens
@@ -41,11 +44,15 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain, Snapshot
     from trilith.ps.stream import Positions
 
+logger = logging.getLogger(__name__)
+
 # The number of concurrent reads of small files from a remote store.
 _READERS = 16
 # Each poll lists this many known manifests again, because a new manifest's name may sort before a known one's. Names
 # start with the epoch, and a replaced coordinator may have committed a higher epoch than its successor has reached.
 _OVERLAP = 8
+# How often to list a store again whose newest checkpoint was pruned during the listing. Even twice in a row is rare.
+_MOST_LISTINGS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,15 +184,36 @@ class CheckpointCatalog:
         """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
         return self.take_inventory().manifest_avoiding_damage(manifest, damaged)
 
-    def newest_intact(self, damaged: Collection[str] = ()) -> Manifest | None:
+    def newest_intact(
+        self, damaged: Collection[str] = (), *, warn: Callable[[str], None] = lambda _: None
+    ) -> Manifest | None:
         """Return the newest checkpoint that can be restored, or None.
 
         damaged: Files that are known to be corrupt. Missing files and corrupt manifests are detected here.
+        warn: Receives a WarningMessage if the store has a newer checkpoint, which is damaged.
         """
         newest = None if damaged else self._newest_if_complete()
         if newest is not None:
             return newest
+
         inventory = self.take_inventory()
+        for _ in range(_MOST_LISTINGS):
+            intact = self._read_newest_intact(inventory, damaged)
+            if intact is None or intact.at == inventory.checkpoint_ids[0]:
+                break
+
+            # Pruning deletes a manifest before its files, so a checkpoint that is still listed is really damaged.
+            skipped = inventory.checkpoint_ids[0]
+            later = self.take_inventory()
+            if skipped in later.checkpoint_ids:
+                warn(describe_fallback(self.location.url, inventory, skipped, intact, damaged))
+                break
+            inventory = later
+        return intact
+
+    def _read_newest_intact(
+        self, inventory: Inventory, damaged: Collection[str]
+    ) -> Manifest | None:
         gone: set[Cursor] = set()
         while True:
             left = replace(
@@ -299,13 +327,16 @@ class CheckpointCatalog:
                 return snapshot.manifest
         return None
 
-    def snapshots(self) -> Iterator[Snapshot]:
-        """Yield the readable snapshots."""
+    def snapshots(self, on_damaged: Callable[[str], None] = lambda _: None) -> Iterator[Snapshot]:
+        """Yield the readable snapshots. `on_damaged` receives the name of each unreadable snapshot file."""
         for info in self.location.list(SNAPSHOTS):
             try:
                 yield decode_snapshot(self.location.read(info.name), info.name)
-            except (FileMissingError, CorruptFileError, ForeignFileError):
+            except FileMissingError:  # deleted since the listing
                 continue
+            except (CorruptFileError, ForeignFileError):
+                if parse_snapshot(info.name):
+                    on_damaged(info.name)
 
     def _no_checkpoint_error(self, epoch: int) -> NoCheckpointError:
         known = sorted(checkpoint.at.epoch for checkpoint in self.checkpoints())
@@ -332,6 +363,7 @@ class NewestCheckpointPoller:
         # A poll lists only the manifest files whose names sort after `_after`. `_listed` is the previous such listing,
         # or None if the next poll must check all files.
         self._newest, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
+        self._reported_damage: set[str] = set()
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
         """Return the newest checkpoint that avoids the damaged files, or None. Raises StoreError.
@@ -340,7 +372,7 @@ class NewestCheckpointPoller:
         """
         if damaged:
             self._listed = None
-            return self._catalog.newest_intact(damaged)
+            return self._catalog.newest_intact(damaged, warn=partial(self._warn_once, damaged))
         before = self._listed
         after = "" if before is None else self._after
         listed = self._catalog.location.list_after(MANIFESTS, after)
@@ -365,6 +397,11 @@ class NewestCheckpointPoller:
         if not (location := self._catalog.location).is_local:
             self._LAST_POLLS[location] = found, self._after, self._listed
         return found
+
+    def _warn_once(self, damaged: Collection[str], message: str) -> None:
+        if not self._reported_damage.issuperset(damaged):
+            self._reported_damage.update(damaged)
+            logger.warning("%s", message)
 
     def _is_same_or_newer(self, at: Cursor) -> bool:
         return self._newest is not None and age_sort_key(at) >= age_sort_key(self._newest.at)
@@ -429,16 +466,20 @@ def _snapshot_name(name: str) -> str:
     return parse_snapshot(name) or ""
 
 
-def find_manifest(location: Location, version: str | None) -> Manifest:
+def find_manifest(
+    location: Location, version: str | None, warn: Callable[[str], None] = logger.warning
+) -> Manifest:
     """Return the manifest for a model version or snapshot name, or of the newest complete checkpoint if None.
 
-    Damaged files are replaced with equivalent ones if possible. Raises SpecError, NoCheckpointError or
-    CorruptFileError.
+    Damaged files are replaced with equivalent ones if possible. If an older checkpoint must be used instead, `warn`
+    receives a WarningMessage. Raises SpecError, NoCheckpointError or CorruptFileError.
     """
     check_is_store(location)
     catalog = CheckpointCatalog(location)
     manifest = (
-        catalog.newest_intact() if version is None else catalog.read_by_name_or_epoch(version)
+        catalog.newest_intact(warn=warn)
+        if version is None
+        else catalog.read_by_name_or_epoch(version)
     )
     if manifest is None:
         raise NoCheckpointError(

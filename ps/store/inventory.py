@@ -54,6 +54,11 @@ class Inventory:
             self.manifests.values(), key=lambda manifest: age_sort_key(manifest.at), default=None
         )
 
+    @property
+    def checkpoint_ids(self) -> list[Cursor]:
+        """All checkpoints, newest first, including those whose manifests are unreadable."""
+        return newest_first({*self.manifests, *self.manifest_files})
+
     def missing_files(self, manifest: Manifest) -> list[str]:
         """Return the files that a manifest references but the store lacks."""
         found = []

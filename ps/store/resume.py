@@ -61,10 +61,12 @@ class ResumeSpec:
     """The options for resuming a run from a checkpoint.
 
     epoch: The checkpoint number (default: the newest intact one). reset: The model parts that start empty.
+    accepts_change: Whether a change of the model may raise its loss.
     """
 
     epoch: int | None = None
     reset: tuple[str, ...] = ()
+    accepts_change: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,17 +103,23 @@ class Restorer:
         self._memory_bytes = memory_bytes
         self._run_tasks = run_tasks
 
-    def check(self, specs: Sequence[ShardSpec], wanted: ResumeSpec) -> None:
+    def check(self, specs: Sequence[ShardSpec], wanted: ResumeSpec) -> Manifest | None:
         """Check that the job can resume from the store, without reading any parameters.
 
+        Returns the checkpoint to resume from, or None for an empty store. Warns if a newer one is damaged.
         Raises IncompatibleModelError, NoCheckpointError, StoreUnavailableError, ForeignFileError, or
         SpecError if a name to reset is in neither the job nor the store.
         """
+        return self._check(specs, wanted, self._notify)
+
+    def _check(
+        self, specs: Sequence[ShardSpec], wanted: ResumeSpec, warn: Callable[[str], None]
+    ) -> Manifest | None:
         inventory = self._catalog.take_inventory()
         known = resettable_names(describe_model(specs))
         manifest = None
         if inventory.manifest_files or inventory.snapshot_files:
-            manifest = self._choose_checkpoint(wanted.epoch, set())
+            manifest = self._choose_checkpoint(wanted.epoch, set(), warn)
             known |= resettable_names(manifest.description)
         elif wanted.epoch is not None:
             raise NoCheckpointError(f"store {self._location.url} has no checkpoint yet")
@@ -123,20 +131,27 @@ class Restorer:
                 )
         if manifest is not None:
             self._check_compatible(manifest, specs, wanted.reset)
+        return manifest
 
     def choose_checkpoint(
-        self, specs: Sequence[ShardSpec], wanted: ResumeSpec, damaged: set[str], generation: int
+        self,
+        specs: Sequence[ShardSpec],
+        wanted: ResumeSpec,
+        damaged: set[str],
+        generation: int,
+        review: Callable[[Manifest], None] = lambda _: None,
     ) -> ResumePoint:
         """Choose the checkpoint to resume from: the requested epoch, or else the newest intact checkpoint.
 
-        A corrupt file is replaced by the files that it was built from, or else an older checkpoint is used.
-        Raises the same errors as check().
+        A corrupt file is replaced by the files that it was built from, or else an older checkpoint is used,
+        with a warning. Raises the same errors as check().
 
         damaged: The files that earlier restore attempts found to be corrupt.
         generation: The fencing token for new base snapshots, which are written if the shard count or the
             model has changed. The run must then continue with a higher token.
+        review: Called with a compatible checkpoint before it is converted or returned. It may raise to reject it.
         """
-        self.check(specs, wanted)
+        self._check(specs, wanted, warn=lambda _: None)
         inventory = self._catalog.take_inventory()
         newest = self._catalog.newest_cursor().epoch
         if not inventory.manifest_files and not inventory.snapshot_files:
@@ -145,22 +160,31 @@ class Restorer:
             )
         at = Cursor(newest, generation)
         while True:
-            manifest = self._choose_checkpoint(wanted.epoch, damaged)
+            warnings: list[str] = []
+            manifest = self._choose_checkpoint(wanted.epoch, damaged, warnings.append)
             self._check_compatible(manifest, specs, wanted.reset)
-            if self._needs_no_conversion(manifest, specs, wanted.reset):
-                return ResumePoint(manifest.shards, newest, manifest)
+
             # Use new file names for each attempt, because a task from the previous one may still be writing.
             at = Cursor(at.epoch + 1, generation)
             try:
-                rewritten = self._convert_checkpoint(manifest, specs, at, wanted.reset)
+                review(manifest)
+                if self._needs_no_conversion(manifest, specs, wanted.reset):
+                    chosen = ResumePoint(manifest.shards, newest, manifest)
+                else:
+                    rewritten = self._convert_checkpoint(manifest, specs, at, wanted.reset)
+                    chosen = ResumePoint(rewritten.shards, at.epoch, rewritten, is_rewritten=True)
             except (CorruptFileError, FileMissingError) as error:
+                if error.name in damaged:  # no choice of checkpoint avoids this file
+                    raise
                 self._notify(
                     f"checkpoint {manifest.at.epoch}: {error}; trying other files or an older "
                     "checkpoint"
                 )
                 damaged.add(error.name)
             else:
-                return ResumePoint(rewritten.shards, at.epoch, rewritten, is_rewritten=True)
+                for warning in warnings:
+                    self._notify(warning)
+                return chosen
 
     def restore(
         self,
@@ -203,13 +227,15 @@ class Restorer:
                 self._notify(f"{error}; restoring without it")
         raise NoCheckpointError(f"checkpoint {manifest.at.epoch} is not fully readable")
 
-    def _choose_checkpoint(self, epoch: int | None, damaged: set[str]) -> Manifest:
+    def _choose_checkpoint(
+        self, epoch: int | None, damaged: set[str], warn: Callable[[str], None]
+    ) -> Manifest:
         """Return the checkpoint to try next, avoiding the files that are known to be corrupt."""
         if epoch is not None:
             manifest = self._catalog.read_epoch(epoch)
             found = self._catalog.manifest_avoiding_damage(manifest, damaged)
         else:
-            found = self._catalog.newest_intact(damaged)
+            found = self._catalog.newest_intact(damaged, warn=warn)
         if found is None:
             which = "no checkpoint is" if epoch is None else f"checkpoint {epoch} is not"
             raise NoCheckpointError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
     # Called with the current progress text.
     OnProgress = Callable[[str], None]
+
+logger = logging.getLogger(__name__)
 
 _US = 1_000_000
 # A new coordinator starts its admin service only after it has found the job's processes.
@@ -204,7 +207,11 @@ class OfflineStore:
                 f"and not {LAST_GOOD}, which is reserved for the guard"
             )
         catalog = CheckpointCatalog(self.location)
-        chosen = catalog.newest_intact() if which is None else catalog.read_by_name_or_epoch(which)
+        chosen = (
+            catalog.newest_intact(warn=logger.warning)
+            if which is None
+            else catalog.read_by_name_or_epoch(which)
+        )
         if chosen is None:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
@@ -230,6 +237,7 @@ class OfflineStore:
         """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
         from trilith.cluster.admin.offline.changes import hold_lease
         from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
+        from trilith.model.recent_examples import read_intact_examples, write_recent_examples
         from trilith.ps.store.definition import read_definition
         from trilith.ps.store.deletions import read_deletions, write_deletions
         from trilith.ps.store.serving_record import read_serving_record
@@ -248,6 +256,8 @@ class OfflineStore:
             with hold_lease(location, "forget", above=newest.at.generation) as lease:
                 deletions = read_deletions(location).with_ids(resolved)
                 write_deletions(location, deletions, lease.fencing_token)
+                # Reading the sample applies the new deletions.
+                write_recent_examples(location, read_intact_examples(location))
                 lease.check()
         count = sum(map(len, resolved.values()))
         return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from trilith.base.errors import NoCheckpointError, PsError, SpecError
+from trilith.base.formatting import format_timestamp
 from trilith.base.redaction import redact_url
 from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.names import HELD_BY, LAST_GOOD
+from trilith.ps.store.names import BEFORE_CHANGE, HELD_BY, LAST_GOOD
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ _READING = threading.RLock()
 
 @dataclass(slots=True)
 class _NewestBaseModel:
-    """The newest loaded base model, and the names of the snapshots rejected as incompatible."""
+    """The newest loaded base model, and the names of the snapshots rejected as incompatible or damaged."""
 
     base: StoredBaseModel | None = None
     polled_s: float | None = None
@@ -81,17 +82,32 @@ class StoredBases:
 
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
+        damaged: list[str] = []
         found = [
             snapshot
-            for snapshot in CheckpointCatalog(open_location(self.url)).snapshots()
-            if snapshot.name != LAST_GOOD and not snapshot.name.startswith(HELD_BY)
+            for snapshot in CheckpointCatalog(open_location(self.url)).snapshots(damaged.append)
+            if snapshot.name != LAST_GOOD and not snapshot.name.startswith((HELD_BY, BEFORE_CHANGE))
         ]
         if not found:
             raise NoCheckpointError(
                 f"store {redact_url(self.url)} has no snapshot to use as a base model; train job "
                 f"{self.spec.name}, then run: ps-admin snapshot create -t {redact_url(self.url)}"
             )
-        return sorted(found, key=lambda snapshot: snapshot.created_us, reverse=True)
+
+        found.sort(key=lambda snapshot: snapshot.created_us, reverse=True)
+        for name in sorted(set(damaged) - self._newest.rejected):
+            self._newest.rejected.add(name)
+            logger.warning(
+                "%s of store %s is damaged, so it cannot be the base model. The newest readable "
+                "snapshot is %s (checkpoint %d), which lacks all training after %s. Restore the file "
+                "from a backup, or delete that snapshot and create a new one",
+                name,
+                redact_url(self.url),
+                found[0].name,
+                found[0].manifest.at.epoch,
+                format_timestamp(found[0].manifest.created_us),
+            )
+        return found
 
     def check(self) -> None:
         """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
