@@ -345,7 +345,8 @@ class Fourier(nn.Module):
 
     def __init__(self, shapes):
         super().__init__()
-        self.register_buffer("projection", torch.randn(width_of(shapes), 8) / 4)
+        projection = np.random.default_rng(0).normal(size=(width_of(shapes), 8))
+        self.register_buffer("projection", torch.tensor(projection) / 4)
         self.register_buffer("item", torch.tensor([shapes.ids.index("item")]))
         self.out = nn.Linear(8 + shapes.dim, 1)
 
@@ -427,7 +428,7 @@ class Adds(Mlp):
 
     def in_place(self, x):
         x.flat.mul_(2)
-        total = torch.zeros(len(x.flat))
+        total = torch.ones(len(x.flat))
         total += x.flat.sum(1)
         return total
 

@@ -60,6 +60,13 @@ def test_torch_compile_can_be_added_and_removed(folder, edit) -> None:
         assert_keeps_logits(Version(folder, "Named", REPLACED, old=compiled))
 
 
+def test_a_rename_without_a_stored_trace_keeps_the_weights_but_is_reported(folder) -> None:
+    old = Version(folder, "Named").as_earlier_release(has_trace=False)
+    new = old.change(layers="a b out head")
+    assert new.predict().equal(old.predict())
+    assert "no trace" in new.plan.difference
+
+
 def test_a_layer_with_another_name_and_effect_counts_as_replaced(folder) -> None:
     old = Version(folder, "Named")
     new = old.change(layers="left b top head", activation="relu")

@@ -28,8 +28,8 @@ from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.model import BUFFER
-from trilith.model.pytorch.buffers import BYTES
 from trilith.model.pipeline import Pipeline
+from trilith.model.pytorch.buffers import BYTES
 from trilith.model.pytorch.model import ModuleModel
 from trilith.model.pytorch.module import import_torch
 from trilith.ps.block.block import Cursor, TableDelta

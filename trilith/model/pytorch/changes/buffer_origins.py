@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from trilith.model.model import BUFFER
 from trilith.model.pytorch.buffers import needs_bytes
 from trilith.model.pytorch.changes.checksum import Checksum
@@ -17,7 +19,12 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from trilith.model.pytorch.changes.operators import Module, Operator, Tensor
+    from trilith.model.pytorch.changes.trace import BufferOrigin
     from trilith.model.pytorch.module import ModuleSpec
+
+# Among this many random floats, hardly any are equal. Masks and most formulas repeat their values.
+_INSPECTED_VALUES = 1024
+_LEAST_DISTINCT_SHARE = 0.99
 
 
 def find_buffers(module: Module) -> dict[str, Tensor]:
@@ -41,7 +48,7 @@ def describe_buffers(module: Module) -> dict[str, Buffer]:
         name: Buffer(
             shape=values.shape,
             dtype=values.dtype.name,
-            origin="filled" if (values == values.flat[0]).all() else "computed",
+            origin=_apparent_origin(values),
             checksum=Checksum.of(values),
             has_bytes=needs_bytes(values),
         )
@@ -66,6 +73,20 @@ def mark_random_buffers(spec: ModuleSpec, buffers: Mapping[str, Buffer]) -> dict
 def is_batch_norm_buffer(name: str) -> bool:
     """Return whether a buffer is one of those that start the same in every module, and that training changes."""
     return name.endswith((".running_mean", ".running_var", ".num_batches_tracked"))
+
+
+def _apparent_origin(values: NDArray[Any]) -> BufferOrigin:
+    """Classify values by their looks. Those of NumPy's seeded generators cannot be redrawn, but are irregular."""
+    if (values == values.flat[0]).all():
+        return "filled"
+    if values.dtype.kind != "f":
+        return "computed"
+
+    first = values.flat[:_INSPECTED_VALUES]
+    are_distinct = len(np.unique(first)) >= _LEAST_DISTINCT_SHARE * len(first)
+    rises = first[1:] > first[:-1]
+    is_sorted = rises.all() or not rises.any()
+    return "irregular" if are_distinct and not is_sorted else "computed"
 
 
 def _draw_twice(operator: Operator, args: Sequence[object], kwargs: dict[str, object]) -> object:

@@ -25,6 +25,14 @@ def random_float_buffers(*traces: Trace) -> set[str]:
     }
 
 
+def irregular_buffers(old: Trace, new: Trace, edit: JobEdit) -> set[str]:
+    """Return the buffers that look random, if added or removed features may have redrawn them."""
+    if not edit.silent or edit.resized:
+        return set()
+    buffers = [*old.buffers.items(), *new.buffers.items()]
+    return {name for name, buffer in buffers if buffer.origin == "irregular"}
+
+
 def follows_job(old: Buffer, new: Buffer, edit: JobEdit) -> bool:
     """Return whether a buffer must take the code's values, because they follow from the features or labels."""
     return old.shape != new.shape or (not edit.is_empty and new.is_edited(old))

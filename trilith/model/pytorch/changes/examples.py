@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.pytorch.changes.trace import EXAMPLES
 from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
@@ -17,8 +18,6 @@ if TYPE_CHECKING:
 
 # The lengths of the examples' sequences. They are short, so that they fit after `last` changes.
 LENGTHS = (3, 1, 2, 3, 2)
-# The shapes in stored traces contain this batch size, so it cannot change.
-EXAMPLES = len(LENGTHS)
 
 
 def example_inputs(inputs: Sequence[Input], silent: Collection[str] = ()) -> list[Tensor]:

@@ -47,14 +47,14 @@ def run_trace(
     weights: Mapping[str, NDArray[Any]],
     observe: Callable[[Call], None] | None = None,
     *,
-    linear: Tensor | None = None,
+    substitutes: Mapping[int, Tensor] | None = None,
     ends_at_logits: bool = False,
 ) -> list[Tensor]:
     """Return all tensors of a trace, by number. The steps may modify the inputs and the weights.
 
     weights: The values of the variables, and of any buffers that should not have their recorded values.
     observe: Is called after each step.
-    linear: The values of `x.linear`, by default zeros.
+    substitutes: Tensors that replace the results of some steps, by the step's index.
     ends_at_logits: Whether to skip the towers and the loss.
     Raises any exception of an operator.
     """
@@ -77,8 +77,8 @@ def run_trace(
                 break
             raise
 
-        if linear is not None and index == trace.linear_step:
-            results = [linear]
+        if substitutes and index in substitutes:
+            results = [substitutes[index]]
         if observe:
             arguments = dict(zip(argument_names(operator), args, strict=False)) | kwargs
             observe(Call(operator, arguments, results, len(tensors)))

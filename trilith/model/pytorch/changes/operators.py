@@ -1,4 +1,4 @@
-"""Intercept and look up PyTorch's ATen operators. Both need its private API."""
+"""Intercept, look up and vectorize PyTorch's ATen operators. This needs its private API."""
 
 from __future__ import annotations
 
@@ -63,6 +63,14 @@ def find_operator(name: str) -> Operator:
 def argument_names(operator: Operator) -> list[str]:
     """Return the names of an operator's arguments, in order."""
     return [argument.name for argument in operator._schema.arguments]  # noqa: SLF001
+
+
+def run_vectorized(function: Callable[..., Tensor], *arguments: object) -> Tensor:
+    """Call a function for each index of its arguments' first axis, all at once. Raises RuntimeError."""
+    torch = import_torch()
+    # PyTorch loops over an operator that it cannot vectorize, and would report that directly to stderr.
+    torch._C._functorch._set_vmap_fallback_warning_enabled(False)  # noqa: SLF001
+    return torch.vmap(function)(*arguments)
 
 
 def tensors_in(value: object) -> list[Tensor]:

@@ -60,6 +60,9 @@ def pair_by_use(
     old: Version, new: Version, edit: JobEdit, sources: Mapping[str, str]
 ) -> dict[str, str]:
     """Extend a map from the job's variables to stored ones, by ever looser criteria. Ties go by the order of use."""
+    if not (old.trace.steps and new.trace.steps):
+        return match_equal_keys(_shape_keys(old), _shape_keys(new), sources)
+
     criteria: list[Callable[[_Use], Hashable]] = [
         lambda use: use,
         lambda use: (use.role, use.owners, use.shapes),
@@ -87,6 +90,13 @@ def _name_keys(version: Version, edit: JobEdit) -> dict[str, Hashable]:
         path = tuple(edit.new_names.get(word, word) for word in words)
         keys[name] = (kind, path, version.owners_of(name), len(axes))
     return with_counts(keys)
+
+
+def _shape_keys(version: Version) -> dict[str, Hashable]:
+    """Return the only properties that identify a renamed variable without a trace of its use."""
+    shapes = sorted(version.trace.variables.items())
+    parts = ((name, VariableName.parse(name), shape) for name, shape in shapes)
+    return with_counts({name: (part.kind, part.attribute, shape) for name, part, shape in parts})
 
 
 def _describe_uses(version: Version, edit: JobEdit) -> dict[str, _Use]:

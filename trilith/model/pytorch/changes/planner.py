@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.model.model import BUFFER
 from trilith.model.pytorch.changes.buffer_rules import (
     follows_job,
+    irregular_buffers,
     kept_buffers,
     random_float_buffers,
     with_kept_values,
@@ -69,7 +70,18 @@ def plan_change(
 
 def _plan_edit(old: Trace, new: Trace, edit: JobEdit) -> ModuleChange:
     """Plan a change of more than names."""
-    frozen_layers = random_float_buffers(old, new)
+    random = random_float_buffers(old, new)
+    if irregular := irregular_buffers(old, new, edit):
+        change = _plan_with_frozen_layers(old, new, edit, random | irregular)
+        if not (change.difference or change.unfit):
+            return change
+    return _plan_with_frozen_layers(old, new, edit, random)
+
+
+def _plan_with_frozen_layers(
+    old: Trace, new: Trace, edit: JobEdit, frozen_layers: set[str]
+) -> ModuleChange:
+    """Plan a change in which the buffers `frozen_layers` move like weights."""
     old = old.with_variables(frozen_layers)
     new = new.with_variables(frozen_layers)
     old_version = Version(old, edit, is_stored=True)

@@ -13,9 +13,10 @@ from trilith.model.pytorch.changes.buffer_origins import (
     mark_random_buffers,
 )
 from trilith.model.pytorch.changes.checksum import Checksum
-from trilith.model.pytorch.changes.examples import EXAMPLES, example_inputs
+from trilith.model.pytorch.changes.examples import example_inputs
 from trilith.model.pytorch.changes.operators import intercept_operators, memory_of, tensors_in
 from trilith.model.pytorch.changes.trace import (
+    EXAMPLES,
     Constant,
     DeclaredAxis,
     Input,

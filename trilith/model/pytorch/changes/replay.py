@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-import warnings
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -14,12 +13,12 @@ from trilith.model.model import BUFFER, DenseShape
 from trilith.model.pytorch.arrays import InputArrays
 from trilith.model.pytorch.buffers import BYTES, buffer_shape, decode_buffer, has_values
 from trilith.model.pytorch.changes.buffer_origins import is_batch_norm_buffer
-from trilith.model.pytorch.changes.examples import EXAMPLES, example_inputs
+from trilith.model.pytorch.changes.examples import example_inputs
 from trilith.model.pytorch.changes.interpreter import run_trace
-from trilith.model.pytorch.changes.operators import memory_of
+from trilith.model.pytorch.changes.operators import memory_of, run_vectorized
 from trilith.model.pytorch.changes.recording import describe_inputs
 from trilith.model.pytorch.changes.replay_limits import find_obstacle
-from trilith.model.pytorch.changes.trace import Trace, describe_error
+from trilith.model.pytorch.changes.trace import EXAMPLES, Trace, describe_error
 from trilith.model.pytorch.module import import_torch
 
 if TYPE_CHECKING:
@@ -27,11 +26,11 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Gradients, Inputs
     from trilith.model.pytorch.changes.interpreter import Call
     from trilith.model.pytorch.changes.operators import Tensor
-    from trilith.model.pytorch.changes.trace import Input, Shape
+    from trilith.model.pytorch.changes.trace import Input, Shape, Step
     from trilith.model.pytorch.module import ModuleSpec
 
 # A replay keeps all tensors of a chunk of examples. Larger chunks would be no faster.
@@ -90,6 +89,13 @@ class TracedModel:
         raise ReplayError("a trace cannot train")
 
 
+class _Group(NamedTuple):
+    """The arguments of run_trace() that differ between groups of examples."""
+
+    inputs: list[Tensor]
+    substitutes: dict[int, Tensor]
+
+
 class Replay:
     """The steps of a trace's prediction, with trained weights.
 
@@ -107,12 +113,17 @@ class Replay:
         try:
             inputs = example_inputs(trace.inputs)
             tensors = run_trace(trace, inputs, self._weights, calls.append, ends_at_logits=True)
-            self._trace = replace(trace, steps=trace.steps[: len(calls)])
+            self._trace = replace(trace, steps=_vectorizable_steps(trace.steps, calls))
             obstacle = find_obstacle(self._trace, self._weights, tensors, calls)
         except Exception as error:
             raise _failed_replay(error) from error
         if obstacle:
             raise ReplayError(obstacle)
+
+        # Later steps may write into these tensors, as in a recurrent layer, so each group needs its own.
+        self._zeros = {
+            index: call.results[0] for index, call in enumerate(calls) if call.name == "zeros"
+        }
 
         sizes = {memory_of(tensor): tensor.untyped_storage().nbytes() for tensor in tensors}
         weights = {values.ctypes.data for values in self._weights.values()}
@@ -130,31 +141,53 @@ class Replay:
         return logits[: len(arrays[0])]
 
     def _predict_groups(self, arrays: Sequence[NDArray[Any]]) -> Tensor:
+        # The steps need groups of the traced batch size. The first examples also fill the last group.
+        size = len(arrays[0])
+        groups = np.resize(np.arange(size), (math.ceil(size / EXAMPLES), EXAMPLES))
+
         if self._can_vectorize:
             try:
-                with warnings.catch_warnings():
-                    warnings.filterwarnings("ignore", "There is a performance drop")
-                    return self._torch.vmap(self._run)(*self._split_into_groups(arrays))
-            except RuntimeError:  # for example, a step writes into a tensor of zeros
+                return run_vectorized(self._run, self._gather(arrays, groups))
+            except RuntimeError:  # for example, a step writes into a constant
                 self._can_vectorize = False
+        return self._torch.stack([self._run(self._gather(arrays, rows)) for rows in groups])
 
-        groups = zip(*self._split_into_groups(arrays), strict=True)
-        return self._torch.stack([self._run(*group) for group in groups])
-
-    def _split_into_groups(self, arrays: Sequence[NDArray[Any]]) -> list[Tensor]:
-        """Return copies of `linear` and of the trace's inputs, in groups of the traced batch size."""
+    def _gather(self, arrays: Sequence[NDArray[Any]], rows: I64) -> _Group:
+        """Copy the inputs of one group of rows, or of several if `rows` is a matrix."""
         spec = self._spec
-        _, linear, _, *sequences = arrays
+        selected = [self._torch.from_numpy(array[rows.ravel()]) for array in arrays]
+        _, linear, _, *sequences = selected
+
         names = [*spec.shapes.ids, *spec.layout.dense_slices]
-        features = [spec.feature_arrays(arrays, name)[0] for name in names]
+        features = [spec.feature_arrays(selected, name)[0] for name in names]
+        inputs = [tensor.unflatten(0, rows.shape) for tensor in (*features, *sequences)]
 
-        # The first examples also fill the last group.
-        size = len(linear)
-        rows = np.resize(np.arange(size), (math.ceil(size / EXAMPLES), EXAMPLES))
-        return [self._torch.from_numpy(array[rows]) for array in (linear, *features, *sequences)]
+        substitutes = {
+            index: tensor.new_zeros((*rows.shape[:-1], *tensor.shape))
+            for index, tensor in self._zeros.items()
+        }
+        substitutes[self._trace.linear_step] = linear.view(rows.shape)
+        return _Group(inputs, substitutes)
 
-    def _run(self, linear: Tensor, *inputs: Tensor) -> Tensor:
-        return run_trace(self._trace, inputs, self._weights, linear=linear)[self._trace.logits]
+    def _run(self, group: _Group) -> Tensor:
+        tensors = run_trace(self._trace, group.inputs, self._weights, substitutes=group.substitutes)
+        return tensors[self._trace.logits]
+
+
+def _vectorizable_steps(steps: Sequence[Step], calls: Sequence[Call]) -> list[Step]:
+    """Return the steps that have run, with reshape() for each view() of memory that no step modifies.
+
+    Vectorized attention gives its result other strides, for which a view() can fail.
+    """
+    writes = (call for call in calls if call.is_in_place or "out" in call.arguments)
+    modified = {memory_of(call.results[0]) for call in writes}
+
+    converted = []
+    for step, call in zip(steps, calls, strict=False):
+        is_view = step.operator == "aten.view.default"
+        may_copy = is_view and memory_of(call.results[0]) not in modified
+        converted.append(step._replace(operator="aten.reshape.default") if may_copy else step)
+    return converted
 
 
 def _read_weights(trace: Trace, dense: Mapping[str, F32]) -> dict[str, NDArray[Any]]:

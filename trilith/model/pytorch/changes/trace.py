@@ -15,10 +15,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+# The batch size of every trace. The shapes in stored steps contain it, so it cannot change.
+EXAMPLES = 5
+
 Shape: TypeAlias = tuple[int, ...]
 InputKind: TypeAlias = Literal["signed", "flag", "positive", "sequence", "lengths", "weights"]
-# A buffer's initial values are all equal, are drawn at random, or are computed in any other way.
-BufferOrigin: TypeAlias = Literal["filled", "random", "computed"]
+# A buffer's initial values are all equal, are drawn at random, only look random, or follow some other rule.
+BufferOrigin: TypeAlias = Literal["filled", "random", "irregular", "computed"]
 
 
 class VariableName(NamedTuple):
@@ -221,9 +224,9 @@ class Trace:
 
     @cached_property
     def linear_step(self) -> int:
-        """The index of the step that stands for `x.linear`. It creates the second tensor of zeros in every trace."""
-        operators = [step.operator for step in self.steps]
-        return operators.index("aten.zeros.default", 1)
+        """The index of the step that stands for `x.linear`. It is the first to create a vector of zeros."""
+        zeros: tuple[str, list[Argument]] = ("aten.zeros.default", [[EXAMPLES]])
+        return [(step.operator, step.args) for step in self.steps].index(zeros)
 
     @cached_property
     def constant_buffers(self) -> list[str]:

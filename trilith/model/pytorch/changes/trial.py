@@ -8,9 +8,9 @@ import numpy as np
 
 from trilith.model.model import BUFFER
 from trilith.model.pytorch.changes.biases import bias_shifts
-from trilith.model.pytorch.changes.examples import EXAMPLES, example_inputs
+from trilith.model.pytorch.changes.examples import example_inputs
 from trilith.model.pytorch.changes.interpreter import run_trace
-from trilith.model.pytorch.changes.trace import describe_error
+from trilith.model.pytorch.changes.trace import EXAMPLES, describe_error
 from trilith.model.pytorch.module import import_torch
 from trilith.ps.store.module_change import AxisIndexes
 
@@ -169,10 +169,14 @@ class Trial:
         return "the module computes other logits than before"
 
     def _tensors(self, version: Version, silent: Collection[str]) -> list[Tensor]:
-        inputs = example_inputs(version.trace.inputs, silent)
+        trace = version.trace
+        inputs = example_inputs(trace.inputs, silent)
+
         # The sum of the linear weights is comparable only if the features are the same.
-        linear = None if self._edit.silent else import_torch().linspace(-1, 1, EXAMPLES)
-        return run_trace(version.trace, inputs, version.weights, linear=linear, ends_at_logits=True)
+        linear = {}
+        if not self._edit.silent:
+            linear[trace.linear_step] = import_torch().linspace(-1, 1, EXAMPLES)
+        return run_trace(trace, inputs, version.weights, substitutes=linear, ends_at_logits=True)
 
     def _logits(self, version: Version, silent: Collection[str] = ()) -> Tensor:
         """Return the logits of the labels that both versions have, in the job's order."""
