@@ -40,6 +40,7 @@ from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, UNREAD_IN
 from trilith.cluster.coordinator.sharing import Sharing
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
+from trilith.cluster.coordinator.stored_sample import StoredSample
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,
     misaligned_in_checkpoint,
@@ -143,7 +144,16 @@ class Coordinator:
                 plan = fitted.plan.with_pinned_encoders()
                 changes, start = fitted.changes, fitted.start
                 crash_point("start.plan_recovery")
-                recovery = plan_recovery(plan, store, wanted, successor=successor, start=start)
+                recovery = plan_recovery(
+                    plan,
+                    store,
+                    wanted,
+                    clock=clock,
+                    successor=successor,
+                    start=start,
+                    notify=notify,
+                )
+                changes += recovery.messages
                 if plan.init_from is not None:
                     changes += store.track_origin(plan.init_from, is_new=start is not None)
                 if plan.definition is not None and not successor:
@@ -185,6 +195,7 @@ class Coordinator:
             publishing=Publishing(),
             lifecycle=Lifecycle(notify),
             deletions=DeletionList(store, plan.examples.features),
+            sample=StoredSample(store, recovery.specs[0], clock),
         )
         self.models = ServedModelSet(self.job)
         self.withdrawals = WithdrawalList(self.job)
@@ -218,7 +229,7 @@ class Coordinator:
             if recovery.manifest is not None:
                 if start is None or recovery.manifest.worker:
                     self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
-                for line in () if successor else changes:
+                for line in recovery.messages if successor else changes:
                     notify(line)
             self.withdrawals.load()
             partitions.check_history_not_empty()
@@ -492,8 +503,15 @@ class Coordinator:
         store = job.store.require_store("resuming from an older checkpoint")
         with self.leadership.suspend_elections(_ROOM_S):
             recovery = plan_recovery(
-                self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
+                self.plan,
+                store,
+                ResumeSpec(),
+                clock=job.clock,
+                successor=self._is_successor,
+                damaged=damaged,
             )
+            for message in recovery.messages:
+                job.notify(message)
             job.deletions.prepare_return_to(0)
             job.epochs.record(recovery.newest)
             store.replace_chains(recovery.chains)

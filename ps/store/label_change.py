@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.base.units import WarningMessage
 from trilith.ps.features import renamed_features
 
 if TYPE_CHECKING:
@@ -104,8 +105,10 @@ def describe_label_changes(stored: ModelDescription, job: ModelDescription) -> l
     for name, stored_name in kept.items():
         if name in redefined:
             notes.append(
-                f"label changed: {name} has another {' and '.join(redefined[name])}, and starts from "
-                f"the weights that were trained for {stored_name}"
+                WarningMessage(
+                    f"label changed: {name} has another {' and '.join(redefined[name])}, and starts from "
+                    f"the weights that were trained for {stored_name}"
+                )
             )
         elif name != stored_name:
             notes.append(f"label renamed: {stored_name} is now {name}, and keeps its weights")

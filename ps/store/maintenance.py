@@ -22,6 +22,7 @@ from trilith.base.errors import (
 from trilith.base.priority import deprioritize_below_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.change_snapshots import expire_change_snapshots
 from trilith.ps.store.compaction import compact, group_blocks_to_merge, merge_runs
 from trilith.ps.store.names import base_name, block_name, manifest_name, parse_cursor
 from trilith.ps.store.retention import prune
@@ -453,6 +454,7 @@ class Maintenance:
             # A fenced writer does not know what its successor needs.
             self._writer.check_lease()
             self._checkpoints_since_prune = 0
+            expire_change_snapshots(catalog, now_us=self._clock.now_us())
         try:
             found = prune(
                 catalog,

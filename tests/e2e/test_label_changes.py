@@ -147,6 +147,8 @@ def test_a_single_label_gains_a_second_and_loses_it_again(tmp_path, label, keys)
 
 def test_a_label_keeps_its_loss_without_the_counts_of_a_removed_label(tmp_path):
     before = trained(tmp_path, [LIKE, CLICK, SPENT], **COUNTS)
+    # The other label used those counts, so the change needs consent.
+    train(write(tmp_path, [CLICK, SPENT], **COUNTS), resume_from=ResumeSpec(accepts_change=True))
     after = trained(tmp_path, [CLICK, SPENT], **COUNTS)
     assert log_loss(after, "click") < 1.01 * log_loss(before, "click")
 

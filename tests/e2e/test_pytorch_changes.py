@@ -25,6 +25,7 @@ from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.ps.dense import slices
 from trilith.ps.store.checkpoint_reader import CheckpointReader
+from trilith.ps.store.names import RECENT_EXAMPLES
 from trilith.ps.store.resume import ResumeSpec
 
 pytest.importorskip("torch")
@@ -66,7 +67,7 @@ def test_a_job_gains_features_and_loses_them_again(tmp_path, monkeypatch, shards
     for features, count in ((NEW, shards), (OLD, 3), (NEW, 1)):
         job = write(tmp_path, features, shards=count, first="BatchNorm1d")
         notes = "\n".join(check_plan(resolve_plan(load_job(job)), ResumeSpec()).changes)
-        assert "verified" in notes
+        assert "log loss of click" in notes
         assert "module.mlp.0.weight" in notes
         assert predict(job) == expected
         train(job)
@@ -77,6 +78,7 @@ def test_a_job_gains_features_and_loses_them_again(tmp_path, monkeypatch, shards
 
 def test_a_rejected_change_leaves_the_store_untouched(tmp_path) -> None:
     train(write(tmp_path, OLD, first="LayerNorm"))
+    (tmp_path / "store" / RECENT_EXAMPLES).unlink()  # on these few records, the change does no harm
 
     def contents():
         """Return all files except those of the store's lock."""
@@ -128,7 +130,9 @@ def test_a_run_without_new_records_saves_the_trace(tmp_path, monkeypatch) -> Non
         earlier_release.setattr(ModuleVariables, "attach_to", lambda _, shard, __: shard)
         train(job := write(tmp_path, [LOOK, *OLD]))
     assert not open_job_store(job).manifest.description.trace
-    assert predict(job) == pytest.approx(predict(write(tmp_path, NEW)), abs=1e-5)
+    expected = pytest.approx(predict(job), abs=1e-5)
+    with pytest.warns(trilith.DataWarning, match="no trace"):
+        assert predict(write(tmp_path, NEW)) == expected
     train(job := write(tmp_path, [LOOK, *OLD]))
     assert open_job_store(job).manifest.description.trace
 

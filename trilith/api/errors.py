@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import warnings
 
 from trilith.base.errors import ArgumentError
+from trilith.base.units import AddressMessage, RoutineMessage, WarningMessage
 from trilith.model.errors import ModelError
+
+logger = logging.getLogger("trilith.api")
 
 
 class NotFittedError(ModelError, ArgumentError):
@@ -23,3 +27,21 @@ def warn(message: str) -> None:
     while frame is not None and frame.f_globals.get("__name__", "").startswith("trilith."):
         level, frame = level + 1, frame.f_back
     warnings.warn(message, DataWarning, stacklevel=level)
+
+
+def notify_reader(message: str) -> None:
+    """Report a message from loading a model, as a warning unless it is routine."""
+    if isinstance(message, RoutineMessage):
+        logger.info("%s", message)
+    else:
+        warn(message)
+
+
+def notify_trainer(message: str) -> None:
+    """Report a job's message. Events, such as a failover, come from other threads and are logged."""
+    if isinstance(message, WarningMessage):
+        warn(message)
+    elif isinstance(message, RoutineMessage | AddressMessage):
+        logger.info("%s", message)
+    else:
+        logger.warning("%s", message)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from trilith.api.blas_threads import limit_blas_threads
-from trilith.api.errors import NotFittedError, warn
+from trilith.api.errors import NotFittedError, notify_trainer, warn
 from trilith.api.frames import is_table
 from trilith.api.inline.saving import EngineCopy
 from trilith.api.input_data import plan_for_data, with_another_pass
@@ -31,6 +31,7 @@ from trilith.job.schema.document import parse_document, read_document
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import encode_block
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.resume import ResumeSpec
 from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
@@ -80,7 +81,9 @@ class Job:
             self._model = self._model()
         return self._model
 
-    def train(self, events: Any = None, *, max_examples: int | None = None) -> RunProgress:
+    def train(
+        self, events: Any = None, *, max_examples: int | None = None, accept_change: bool = False
+    ) -> RunProgress:
         """Train to the end of the stream, and return the final metrics. `model` then holds the trained model.
 
         With a store, the job resumes from it and saves to it. It then reads only the new records of files.
@@ -89,6 +92,7 @@ class Job:
         Args:
             events: Replaces the job's source with a DataFrame, an Arrow table, a path, or an iterable of records in
                 time order. The records are all read before training starts.
+            accept_change: Apply an edit of the job or its code even if it raises the stored model's loss.
 
         Raises:
             JobFileError: If the job is invalid.
@@ -100,11 +104,18 @@ class Job:
             plan = with_cli_overrides(
                 self._build_plan(events, limit, stack), max_examples=limit, keep_going=False
             )
-            for warning in plan.warnings:
-                warn(warning)
+            notify = _warn_about_settings(plan)
             stack.enter_context(limit_blas_threads(plan))
             prepare = partial(warm_up, plan, duty="training")
-            with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
+            wanted = ResumeSpec(accepts_change=accept_change)
+            with LocalRun(
+                plan,
+                clock=SystemClock(),
+                serve=False,
+                resume_from=wanted,
+                notify=notify,
+                prepare=prepare,
+            ) as run:
                 if run.coordinator.holds.is_training_paused:
                     warn("training is paused; it continues after ps-admin resume training")
                 progress = run.run()
@@ -116,11 +127,12 @@ class Job:
         return progress
 
     @contextmanager
-    def serve(self, events: Events | None = None) -> Iterator[Loop]:
+    def serve(self, events: Events | None = None, *, accept_change: bool = False) -> Iterator[Loop]:
         """Train and serve in this process for the duration of a `with` block, and yield a Loop.
 
         Args:
             events: Replaces the job's source, and may be endless because a background thread consumes it.
+            accept_change: Apply an edit of the job or its code even if it raises the stored model's loss.
 
         Raises:
             JobFileError: If the job is invalid.
@@ -133,9 +145,9 @@ class Job:
                 given = IterableEvents(events, folder, SystemClock())
             with progress_line():
                 plan = resolve_plan(job, follow=True)
-                for warning in plan.warnings:
-                    warn(warning)
-                loop = Loop(plan, given, actions=plan.actions)
+                notify = _warn_about_settings(plan)
+                wanted = ResumeSpec(accepts_change=accept_change)
+                loop = Loop(plan, given, actions=plan.actions, say=notify, resume_from=wanted)
             with limit_blas_threads(plan), loop:
                 yield loop
 
@@ -169,6 +181,18 @@ class Job:
         keys, folder = self._read_job_keys()
         source = {} if log is None else {"source": {"format": "log", "path": str(log)}}
         return job_from_keys(keys | source, folder, "job")
+
+
+def _warn_about_settings(plan: Plan) -> Callable[[str], None]:
+    """Issue the plan's warnings, and return a receiver for the run's messages that does not repeat them."""
+    for warning in plan.warnings:
+        warn(warning)
+
+    def notify(message: str) -> None:
+        if message not in plan.warnings:
+            notify_trainer(message)
+
+    return notify
 
 
 def _model_factory(run: LocalRun) -> Callable[[], Model]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.api import saved_folder, saved_model
-from trilith.api.errors import warn
+from trilith.api.errors import notify_reader
 from trilith.api.fitted import Fitted
 from trilith.api.model import Model
 from trilith.api.model_keys import job_from_keys
@@ -43,7 +43,7 @@ def load(
     if not allow_code:
         saved_model.reject_custom_code(loaded)
     which = None if checkpoint is None else str(checkpoint)
-    stored = open_checkpoint(build_spec(loaded), found.store, which, warn)
+    stored = open_checkpoint(build_spec(loaded), found.store, which, notify_reader)
     engine = restore_engine(stored, SystemClock())
     if "://" not in found.store:
         engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.api.iterable_events import IterableEvents
     from trilith.job.plan import Plan
+    from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.accounting.ledger import BatchObserver
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -49,6 +50,7 @@ class Loop(Client):
         on_progress: Callable[[RunProgress], None] | None = None,
         on_batch: BatchObserver | None = None,
         say: Callable[[str], None] | None = None,
+        resume_from: ResumeSpec | None = None,
     ) -> None:
         """Start training and serving in background threads. If set, `given` supplies the input events."""
         clock = SystemClock()
@@ -63,6 +65,7 @@ class Loop(Client):
                     serve=True,
                     on_progress=on_progress,
                     on_batch=on_batch,
+                    resume_from=resume_from,
                     notify=say,
                     prepare=lambda: warm_up(plan),
                 )

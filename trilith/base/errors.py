@@ -224,20 +224,21 @@ class NoCheckpointError(StoreError):
 
 
 class IncompatibleModelError(StoreError, ArgumentError):
-    """The job's features, tables or dense variables are incompatible with those in the checkpoint store.
+    """The job cannot use the stored model's weights, or would predict clearly worse with them.
 
     Attributes:
         differences: One line of text per incompatibility.
     """
 
-    def __init__(self, url: str, differences: list[str]) -> None:
+    def __init__(self, url: str, differences: list[str], advice: str = "") -> None:
         self.url = url
         self.differences = differences
         listed = "\n".join(f"  - {difference}" for difference in differences)
-        super().__init__(
-            f"the job no longer matches store {url}:\n{listed}\nrevert the change, use another store, "
-            "rename the changed feature, or reset it (trilith train --reset NAME)"
+        advice = advice or (
+            "revert the change, use another store, rename the changed feature, or reset it "
+            "(trilith train --reset NAME)"
         )
+        super().__init__(f"the job no longer matches store {url}:\n{listed}\n{advice}")
 
 
 class SealInProgressError(PsError, TemporaryError):

@@ -27,6 +27,12 @@ class RoutineMessage(str):
     __slots__ = ()
 
 
+class WarningMessage(str):
+    """A message that the model may not be the one that the user expects. The Python API issues it as a warning."""
+
+    __slots__ = ()
+
+
 class AddressMessage(str):
     """The address of a service. Commands print it without an event's marker, also in quiet mode."""
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import exit_on_error
-from trilith.cli.options import JobFile, Reset, StoreToRead
+from trilith.cli.options import AcceptChange, JobFile, Reset, StoreToRead
 from trilith.cli.reference import reference
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ def validate(
     ] = True,
     store: StoreToRead = None,
     reset: Reset = None,
+    accept_change: AcceptChange = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
 ) -> None:
     """Check a job file, its data and its checkpoint store for errors that would stop training.
@@ -51,7 +52,7 @@ def validate(
     Each problem is reported with its file, line and key, and the allowed values. Unless you give --no-data,
     the command parses samples from across the data as training would. The printed recipe can depend on the
     first records, so it may differ with --no-data. If the store has a checkpoint, the command also reports
-    how the job's features have changed since.
+    how the job has changed since, with the loss on recent records before and after the change.
 
     \b
     Examples:
@@ -79,7 +80,8 @@ def validate(
             plan = (resolve_plan if has_data else resolve_job_config)(job, store=store)
         except SourceError as error:  # describe the job before reporting this
             plan, missing = resolve_job_config(job, store=store), error
-        fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
+        wanted = ResumeSpec(None, tuple(reset or ()), accept_change)
+        fitted = check_plan(plan, wanted, lambda line: typer.echo(line, err=True))
         check_feedback_path(job)
         check_replica_memory(job, fitted.plan, fitted.rows or {})
         screen = make_console(quiet=as_json)

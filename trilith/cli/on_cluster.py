@@ -72,6 +72,7 @@ class ClusterOptions(NamedTuple):
     plain: bool = False
     quiet: bool = False
     show_logs: bool = False
+    accepts_change: bool = False
 
 
 def reject_cluster_options(**numbers: object) -> None:
@@ -199,7 +200,9 @@ def _open_cluster_run(
         launch_job(
             job,
             options.address,
-            wanted=ResumeSpec(options.from_epoch, tuple(options.reset or ())),
+            wanted=ResumeSpec(
+                options.from_epoch, tuple(options.reset or ()), options.accepts_change
+            ),
             notify=reporter.notify,
             step=reporter.show_step,
             show_logs=options.show_logs,

@@ -46,6 +46,13 @@ Reset = Annotated[
         help="Reset the weights of a feature, table, slot (TABLE.SLOT) or dense variable. Repeatable.",
     ),
 ]
+AcceptChange = Annotated[
+    bool,
+    typer.Option(
+        "--accept-change",
+        help="Apply an edit of the job file or code even if it raises the stored model's loss.",
+    ),
+]
 
 InitFrom = Annotated[
     str | None,

@@ -102,7 +102,9 @@ def load_job_for_serving(
         yield job
 
 
-def resume_spec(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
+def resume_spec(
+    plan: Plan, epoch: int | None, reset: Sequence[str] | None, *, accepts_change: bool
+) -> ResumeSpec:
     """Return the checkpoint to resume from and the weights to reset. Raises NoStoreError without a store."""
     from trilith.base.errors import NoStoreError
 
@@ -110,7 +112,7 @@ def resume_spec(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> R
         raise NoStoreError("resuming from a checkpoint")
     from trilith.ps.store.resume import ResumeSpec
 
-    return ResumeSpec(epoch, tuple(reset or ()))
+    return ResumeSpec(epoch, tuple(reset or ()), accepts_change)
 
 
 def compile_kernels(

@@ -22,6 +22,7 @@ from trilith.cli.on_cluster import (
     serve_on_cluster,
 )
 from trilith.cli.options import (
+    AcceptChange,
     Checkpoint,
     FromEpoch,
     InitFrom,
@@ -41,6 +42,7 @@ def serve(
     init_from: InitFrom = None,
     from_epoch: FromEpoch = None,
     reset: Reset = None,
+    accept_change: AcceptChange = False,
     keep_going: KeepGoing = False,
     http: Annotated[
         str | None,
@@ -131,6 +133,7 @@ def serve(
             "--init-from": init_from,
             "--from": from_epoch,
             "--reset": reset,
+            "--accept-change": accept_change,
             "--keep-going": keep_going,
             "--wait": wait,
             "--cluster": cluster,
@@ -158,7 +161,13 @@ def serve(
                 keep_going=keep_going,
             )
             where = ClusterOptions(
-                cluster, from_epoch, reset, plain=plain, quiet=quiet, show_logs=show_logs
+                cluster,
+                from_epoch,
+                reset,
+                plain=plain,
+                quiet=quiet,
+                show_logs=show_logs,
+                accepts_change=accept_change,
             )
             serve_on_cluster(shipped, where, replace=replace)
         else:
@@ -170,7 +179,7 @@ def serve(
                 from trilith.job.opening.serving import with_serving_process
 
                 plan = with_serving_process(plan, job.settings)
-                wanted = resume_spec(plan, from_epoch, reset)
+                wanted = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
                 serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
             subject = plan.name
     if not quiet:

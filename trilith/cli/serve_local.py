@@ -19,6 +19,7 @@ from trilith.cluster.fleet.job_ports import claim_shared_ports
 from trilith.cluster.fleet.job_processes import stop_replicas
 from trilith.cluster.fleet.local.waiting import WaitingProcess
 from trilith.ingest.errors import SourceError, UnusableDataError
+from trilith.job.changes.review import Use
 from trilith.serving.multiprocess.child import ServingProcessSpec
 from trilith.serving.multiprocess.early_fork import warm_up_fork_servers
 from trilith.serving.replica.row_store import make_store_factories
@@ -50,7 +51,7 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
             claim_shared_ports(plan, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
             start_tracing(plan.tracing, plan.name)
-            waiting = WaitingProcess(plan, SystemClock(), reporter.notify)
+            waiting = WaitingProcess(plan, SystemClock(), reporter.notify, Use.of_training(wanted))
             stack.enter_context(waiting)
             compile_kernels(plan, reporter, stop=signals.stop)
             take = partial(create_local_run, plan, reporter, wanted, serve=True, waiting=waiting)

@@ -19,6 +19,7 @@ from trilith.cli.on_cluster import (
     train_on_cluster,
 )
 from trilith.cli.options import (
+    AcceptChange,
     FromEpoch,
     InitFrom,
     JobFile,
@@ -66,6 +67,7 @@ def train(
     init_from: InitFrom = None,
     from_epoch: FromEpoch = None,
     reset: Reset = None,
+    accept_change: AcceptChange = False,
     keep_going: KeepGoing = False,
     cluster: Address = None,
     shards: Shards = None,
@@ -122,7 +124,13 @@ def train(
                 keep_going=keep_going,
             )
             where = ClusterOptions(
-                cluster, from_epoch, reset, plain=plain, quiet=quiet, show_logs=show_logs
+                cluster,
+                from_epoch,
+                reset,
+                plain=plain,
+                quiet=quiet,
+                show_logs=show_logs,
+                accepts_change=accept_change,
             )
             written = ReportFile(job_file, report, none=no_report)
             code = train_on_cluster(
@@ -136,7 +144,7 @@ def train(
             init_from=init_from,
             keep_going=keep_going,
         )
-        wanted = resume_spec(plan, from_epoch, reset)
+        wanted = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
         written = ReportFile(job_file, report, none=no_report)
         with PredictionsFile(job_file, plan, predictions) as scored:
             code = _train(

@@ -13,6 +13,7 @@ from trilith.base.units import RoutineMessage
 from trilith.engine.checkpoint_store import CheckpointStore, without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
+from trilith.model.recent_examples import read_intact_examples
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -53,6 +54,7 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
         manifest = replace(manifest, worker=without_deleted_groups(manifest.worker, deletions.ids))
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.adopt_deletions(deletions.as_of(manifest.at.epoch))
+    engine.adopt_recent_examples(read_intact_examples(location))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
     engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
     return engine
@@ -136,6 +138,7 @@ def save_engine_to_store(
             rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
         worker = engine.ledger.state().encode()
         _save_withdrawals(engine, store)
+        store.save_recent_examples(engine.recent_examples())
         written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
         store.save_definition(definition)
         engine.stored[os.path.realpath(url)] = _record_count(written)

@@ -77,8 +77,9 @@ def plan_warm_start(
         return spec, FileImport(spec, wanted)
     location = open_location(wanted.url)
     catalog = CheckpointCatalog(location)
+    warnings: list[str] = []
     manifest = (
-        catalog.newest_intact()
+        catalog.newest_intact(warn=warnings.append)
         if wanted.checkpoint is None
         else catalog.read_by_name_or_epoch(wanted.checkpoint)
     )
@@ -99,7 +100,11 @@ def plan_warm_start(
             break
         dropped |= found.reset_model_parts
     named = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
-    reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.messages())
+    reported = (
+        f"starting from checkpoint {manifest.at.epoch} of {where}",
+        *warnings,
+        *named.messages(),
+    )
     worker = b""
     if resumes:
         for name, offset in manifest.positions.items():
@@ -108,9 +113,9 @@ def plan_warm_start(
                 raise SpecError(f"labels are still waiting in store {where}; {advice}")
         # The tables of a feed's scorer hold its catalog, so they cannot start empty.
         renewed = (dropped - scorer_tables(stored, job)).union(found.new_state)
-        # A new model need not predict like its source, and `reported` says if it may not.
-        unverified = module_change(stored, job, renewed).problems()
-        problems = [p for p in find_incompatibilities(stored, job, renewed) if p not in unverified]
+        # A module's variables that do not fit start fresh, and `reported` lists them.
+        unfit = module_change(stored, job, renewed).problems()
+        problems = [p for p in find_incompatibilities(stored, job, renewed) if p not in unfit]
         if problems:
             raise IncompatibleModelError(where, [*problems, "or remove init_from.resume"])
         metrics = new_metrics(fitted.train.metrics).to_dict()

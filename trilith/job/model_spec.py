@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.job.data_sample import DataSample
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
@@ -47,6 +48,13 @@ class TrainedModel:
 
 class SpecBuilder(Protocol):
     """Rebuilds a spec from the job settings that it came from (job.spec_builder)."""
+
+    @property
+    def job(self) -> LoadedJob: ...
+
+    def for_earlier_job(self, job: LoadedJob) -> SpecBuilder:
+        """Return a builder for an earlier version of the job file, with the same base models."""
+        ...
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
         """Return a spec that matches the stored model `learned`, or a new model's spec if None. Raises JobFileError."""

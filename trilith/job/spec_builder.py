@@ -124,6 +124,11 @@ class JobSpecBuilder:
             is_local,
         )
 
+    def for_earlier_job(self, job: LoadedJob) -> JobSpecBuilder:
+        """Return a builder for an earlier version of the job file, with the same base models."""
+        bases = None if job.settings.base is None else self.bases
+        return JobSpecBuilder(job, resolve_training(job), shards=1, bases=bases, is_local=True)
+
     def new_spec(self, sample: DataSample | None) -> ModelSpec:
         """Return the spec of a new model, and choose the item feature for the popularity baseline in its metrics."""
         spec = self.build(None, sample)

@@ -8,12 +8,15 @@ score.py      runs the model, using features.py to convert raw values to inputs
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError
+from trilith.base.errors import IncompatibleModelError, SpecError
+from trilith.base.units import WarningMessage
+from trilith.cluster.admin.offline.onnx_check import check_exported_module
 from trilith.cluster.admin.offline.parquet_export import table_file_names
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
@@ -26,6 +29,9 @@ from trilith.model.graph import GraphInputs, Value, concat_tensors
 from trilith.model.pipeline import Pipeline
 from trilith.model.value import EXPECTED_VALUE, ValueFormula
 from trilith.ps.admission import AdmitAll
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.label_change import describe_label_changes
+from trilith.ps.store.label_plan import plan_labels
 from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
@@ -42,8 +48,8 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
     try:
         loaded = load_job(job)
         require_compatible(loaded.document, "ONNX export")
-        # Damaged files are reported later, when the rows are read.
-        checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, lambda _: None)
+        checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, _log_warning)
+        _require_stored_labels(checkpoint)
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
         plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
         given = GraphInputs.from_layout(plan.examples.features.layout, model.width_of, dense)
@@ -51,6 +57,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         if (value := plan.examples.features.value) is not None:
             found = concat_tensors([found, _value_to_onnx(value, found)])
         graph = found.graph.serialize("predictions", found, len(_output_names(plan)))
+        check_exported_module(plan, model, location, manifest)
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
     return {
@@ -60,6 +67,23 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         ).encode(),
         **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
     }
+
+
+def _require_stored_labels(checkpoint: Checkpoint) -> None:
+    """Raise IncompatibleModelError if the job's labels need other rows, because rows are exported as stored."""
+    job = describe_model(checkpoint.spec.shards)
+    if plan_labels(checkpoint.manifest.description, job, ()).tables:
+        raise IncompatibleModelError(
+            checkpoint.location.url,
+            describe_label_changes(checkpoint.manifest.description, job),
+            "give --job the job file that trained this checkpoint, or run trilith train first",
+        )
+
+
+def _log_warning(message: str) -> None:
+    """Log a warning about the model. Damaged files are reported later, when the rows are read."""
+    if isinstance(message, WarningMessage):
+        logging.getLogger(__name__).warning("%s", message)
 
 
 def _value_to_onnx(value: ValueFormula, predictions: Value) -> Value:

@@ -10,7 +10,6 @@ from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
-    IncompatibleModelError,
     NoCheckpointError,
     NotLeadingError,
     PsError,
@@ -32,10 +31,9 @@ from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import merge_skip_ranges
 from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
 from trilith.ingest.stream.offset_ranges import subtract_ranges
+from trilith.job.changes.review import Use, review_change
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
-from trilith.ps.store.compatibility import find_incompatibilities
-from trilith.ps.store.description import describe_model
 from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, current_stream_stage
@@ -90,8 +88,9 @@ def roll_back(
     step 3. Raises JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError,
     or SpecError if the checkpoint has trained on `skips`.
     """
+    job = coordinator.job
     with (
-        _validate_rollback(coordinator.job, epoch, skips) as (target, left_out),
+        _validate_rollback(job, epoch, skips, job.notify) as (target, left_out),
         _use_checkpoint_layout(coordinator, target, requested),
     ):
         return _roll_back(coordinator, target, left_out, requested)
@@ -141,6 +140,8 @@ def _roll_back(
         crash_point("rollback.save_present")
         present = commit_current_state(coordinator, requested)
         job.deletions.prepare_return_to(target.at.epoch)
+        if subtract_ranges(left_out, job.ownership.skips):
+            job.sample.discard()  # the recent examples may be the bad data
         stage = current_stream_stage(target.positions) or "history"
         manifest, generation, went = switch_to_checkpoint(
             coordinator, target, present, left_out, stage, requested
@@ -243,25 +244,34 @@ def _compare_with_checkpoint(
 
 @contextmanager
 def _validate_rollback(
-    job: CoordinatorContext, epoch: int, skips: Skips
+    job: CoordinatorContext,
+    epoch: int,
+    skips: Skips,
+    notify: Callable[[str], None] = lambda _: None,
 ) -> Iterator[tuple[Manifest, Skips]]:
-    """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip."""
+    """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip.
+
+    notify: Receives the comparison of the two models, if another job file or code wrote the checkpoint.
+    """
     store = job.store.require_store("rollback")
     target = store.manifest_at(epoch)
-    changed = find_incompatibilities(target.description, describe_model(job.layout.specs))
-    if changed:
-        raise IncompatibleModelError(store.url, changed)
     if read_worker_state(target) is None and any(target.positions.values()):
         raise SpecError(
             f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
             "choose another checkpoint"
         )
     with store.maintenance.pin_checkpoint(target.at):
-        if store.without_damage(store.manifest_at(epoch), set()) is None:
+        intact = store.without_damage(store.manifest_at(epoch), set())
+        if intact is None:
             raise NoCheckpointError(
                 f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
             )
-        yield target, merge_skip_ranges(job.plan, store, target, skips)
+        left_out = merge_skip_ranges(job.plan, store, target, skips)
+
+        review = review_change(job.plan, store.location, intact, Use.ROLL_BACK)
+        for message in review.messages:
+            notify(message)
+        yield review.apply_to(target, job.plan), left_out
 
 
 def _call_all_leaders(

@@ -26,6 +26,7 @@ from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.job_processes import make_replica, stop_replicas
 from trilith.ingest.events_service.relay import EventsRelay
+from trilith.job.changes.review import Use, review_change
 from trilith.job.errors import ClusterError
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.checkpoint import Checkpoint
@@ -83,8 +84,12 @@ class WaitingProcess:
         plan: Plan,
         clock: Clock,
         notify: Callable[[str], None],
+        use: Use = Use.TRAIN,
     ) -> None:
-        """Open the job's checkpoint store. Raises NoStoreError, SpecError, StoreError."""
+        """Open the job's checkpoint store. Raises NoStoreError, SpecError, StoreError.
+
+        use: Whether the process has consent for a harmful change of the model.
+        """
         if plan.store is None:
             raise NoStoreError("waiting for another process")
         if plan.serve.parts > 1:
@@ -96,6 +101,7 @@ class WaitingProcess:
         self._plan = plan
         self._clock = clock
         self._notify = notify
+        self._use = use
         self._location = open_location(plan.store.url)
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
@@ -182,7 +188,8 @@ class WaitingProcess:
     def _poll_store(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
         """Load the newest published weights from the checkpoint store, starting the replicas if necessary."""
         if not self.replicas:
-            newest = CheckpointCatalog(self._location).newest_intact()
+            warn = partial(self._notify_if_changed, "fallback")
+            newest = CheckpointCatalog(self._location).newest_intact(warn=warn)
             if (
                 newest is not None
                 and newest.includes_all_shards
@@ -277,6 +284,10 @@ class WaitingProcess:
         )
 
     def _load_into_replicas(self, manifest: Manifest) -> None:
+        review = review_change(self._plan, self._location, manifest, self._use, notify=self._notify)
+        for message in review.messages:
+            self._notify(message)
+
         for replica in self.replicas:
             Checkpoint(self._plan, self._location, manifest, self._notify).load_into(
                 replica.replica

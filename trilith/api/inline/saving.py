@@ -10,7 +10,9 @@ from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
+from trilith.ps.dense.slices import join_deltas, split_deltas
 from trilith.ps.shard.shard import Shard
+from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.module_change import module_change
 from trilith.worker.accounting.state import WorkerState
@@ -19,7 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.clock import Clock
+    from trilith.ps.block.block import Block
     from trilith.ps.store.description import ModelDescription
+    from trilith.ps.store.module_change import ModuleChange
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,17 +49,39 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
     change = module_change(copy.description, describe_model(spec.shards))
-    if change.moves or change.replaced or change.is_rejected:
+    needs_conversion = change.moves or change.replaced or change.unfit
+    if change.is_changed and (needs_conversion or change.difference):
         raise SpecError(
-            "the PyTorch module's layers or inputs have changed since the model was pickled; restore its "
+            "the PyTorch module's layers, inputs or operations have changed since the model was pickled; restore its "
             "code, and use save() and load() to carry the weights over"
         )
+
+    blocks = [decode_block(data) for data in copy.shards]
+    if change.moves:
+        blocks = _with_all_buffers(blocks, spec, copy.description, change)
+
     shards = [Shard(shard) for shard in spec.shards]
-    for shard, data in zip(shards, copy.shards, strict=True):
-        block = replace(decode_block(data), model=shard.spec.model)
+    for shard, stored in zip(shards, blocks, strict=True):
+        block = replace(stored, model=shard.spec.model)
         for name, rows in block.tables.items():
             shard.load(name, rows, fresh=True)
         shard.finish_restore(block)
     engine = Engine.from_restored_shards(spec, clock, shards, WorkerState.decode(copy.worker))
     engine.ids.values.update(copy.ids)
     return engine
+
+
+def _with_all_buffers(
+    blocks: list[Block], spec: ModelSpec, stored: ModelDescription, change: ModuleChange
+) -> list[Block]:
+    """Fill in the constant buffers of a module, which earlier releases did not store."""
+    fit = DenseFit(stored, spec.shards, PartNames(None, None, ()), change)
+    whole = join_deltas({key: value for block in blocks for key, value in block.dense.items()})
+
+    variables = describe_model(spec.shards).dense
+    sliced = {name for name, variable in variables.items() if variable.sliced}
+    dense = split_deltas(fit.convert(whole), sliced, len(blocks))
+    return [
+        replace(block, dense={own.key: dense[own.key] for own in shard.dense if own.key in dense})
+        for block, shard in zip(blocks, spec.shards, strict=True)
+    ]

@@ -17,6 +17,7 @@ from trilith.base.errors import (
     NoCheckpointError,
     NoStoreError,
 )
+from trilith.job.changes.review import Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
@@ -24,7 +25,6 @@ from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.module_change import module_change
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reset_filter import build_reset_filter
@@ -52,18 +52,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A stored model: its spec, and the files of its weights. `notify` receives warnings, as about damaged files."""
+    """A stored model: its spec, and the files of its weights. `notify` receives warnings, as about damaged files.
+
+    is_changed: Whether the spec differs from the one that wrote the checkpoint.
+    """
 
     spec: ModelSpec
     location: Location
     manifest: Manifest
     notify: Callable[[str], None]
+    is_changed: bool = False
 
     @classmethod
     def of(
         cls, spec: ModelSpec, location: Location, manifest: Manifest, notify: Callable[[str], None]
     ) -> Self:
-        """Fit a job's spec to a checkpoint. Raises NoCheckpointError if that predates the first example."""
+        """Fit a job's spec to a checkpoint.
+
+        Raises NoCheckpointError if the checkpoint predates the first example, and IncompatibleModelError if the job
+        would predict with untrained weights, or clearly worse than the stored model.
+        """
         if not manifest.has_trained_model:
             raise NoCheckpointError(
                 f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
@@ -72,7 +80,11 @@ class Checkpoint:
         fitted = ModelSpec.of(spec).with_stored_model(
             TrainedModel(manifest.description, is_loaded=True)
         )
-        return cls(fitted, location, manifest, notify)
+
+        review = review_change(fitted, location, manifest, Use.READ, notify=notify)
+        for message in review.messages:
+            notify(message)
+        return cls(fitted, location, review.apply_to(manifest, fitted), notify, review.is_changed)
 
     def shard_specs(self) -> tuple[ShardSpec, ...]:
         """Return the shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
@@ -99,8 +111,6 @@ class Checkpoint:
         # A replica that holds only some buckets serves rows and makes no predictions.
         make_model = self.spec.make_model if buckets in (None, NO_BUCKETS) else None
         specs = self.shard_specs()
-        for note in module_change(self.manifest.description, describe_model(specs)).notes:
-            self.notify(note)
         replica = build_replica(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
         self.load_into(replica, buckets or ALL_BUCKETS)
         return replica
@@ -158,7 +168,7 @@ def open_checkpoint(
             "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
             "is used; choose another with --epoch"
         )
-    return Checkpoint.of(spec, location, find_manifest(location, version), notify)
+    return Checkpoint.of(spec, location, find_manifest(location, version, notify), notify)
 
 
 def _read_held_models(location: Location, notify: Callable[[str], None]) -> HeldModels | None:

@@ -20,9 +20,8 @@ from trilith.job.schema.job_file import parse_job
 from trilith.job.tasks import task_of
 from trilith.model.columns.computed import conflicting_source_path
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compatibility import find_incompatibilities
-from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
@@ -92,16 +91,22 @@ def describe_followed_model(
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
     url, location = store.url, open_location(store.url)
-    manifest = CheckpointCatalog(location).newest_intact()
+    manifest = CheckpointCatalog(location).newest_intact(warn=logger.warning)
     if manifest is None or not manifest.has_trained_model:
         raise NoCheckpointError(
             f"store {redact_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
-    spec = Checkpoint.of(spec, location, manifest, logger.warning).spec
+    checkpoint = Checkpoint.of(spec, location, manifest, logger.warning)
+    spec = checkpoint.spec
     specs = spec.shard_specs(len(manifest.shards))
-    if found := find_incompatibilities(manifest.description, describe_model(specs)):
-        raise IncompatibleModelError(redact_url(url), found)
+    if checkpoint.is_changed and build_reset_filter(manifest, specs).changes_anything:
+        # Replicas apply a challenger's blocks as they are stored.
+        raise IncompatibleModelError(
+            redact_url(url),
+            [f"{job.name} has changed since checkpoint {manifest.at.epoch}"],
+            f"run trilith train {source.file} first, which converts the stored weights",
+        )
     if host is not None:
         task, recommend = task_of(host), host.settings.serve.recommend
         if recommend is not None and spec.examples.features.recommended is not None:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
+    from trilith.model.pytorch.module import ModuleSpec
 
 
 @section
@@ -100,13 +101,19 @@ class PyTorchModel(ModelOptions):
     def identity_settings(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
 
+    def module_spec(self, layout: FeatureLayout, heads: Sequence[str]) -> ModuleSpec:
+        """Return the settings that create the module, before its startup checks."""
+        from trilith.model.pytorch.module import ModuleSpec
+
+        arguments = json.dumps(self.arguments or {})
+        labels = max(len(heads), 1)
+        return ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         from trilith.model.pytorch.loss import warn_once
         from trilith.model.pytorch.model import ModuleModel, RunOptions
-        from trilith.model.pytorch.module import ModuleSpec
 
-        arguments, labels = json.dumps(self.arguments or {}), max(len(heads), 1)
-        spec = ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+        spec = self.module_spec(layout, heads)
         options = RunOptions(self.device, self.threads, self.served_by)
         model = ModuleModel(spec, options, has_heads=bool(heads))
         is_undecided = model.has_own_loss and self.raw_logits is None

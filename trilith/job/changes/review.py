@@ -1,0 +1,303 @@
+"""Decide whether a changed job may use a checkpoint (docs/design/checkpoints.md#changes)."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import CorruptFileError, FileMissingError, IncompatibleModelError
+from trilith.base.formatting import format_timestamp
+from trilith.base.units import RoutineMessage, WarningMessage
+from trilith.job.changes.edits import find_edits, has_same_definition
+from trilith.job.recipe.definition import decompress_definition
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.reset_filter import build_reset_filter
+from trilith.worker.accounting.state import read_worker_state
+from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.heads import new_metrics
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from trilith.job.changes.comparison import Comparison
+    from trilith.job.changes.edits import Edits
+    from trilith.job.model_spec import ModelSpec
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.resume import ResumeSpec
+
+# A message lists at most this many variables.
+_MOST_NAMES = 8
+_FEATURE_ADVICE = (
+    ". Read features by name, and edit other code in a separate run. If weights follow the features, "
+    "declare them in the module's feature_axes. If even an input of zeros has an effect, as in a "
+    "LayerNorm over all features, declare approximate_changes = True"
+)
+
+
+class Use(Enum):
+    """The purpose for which a job opens a checkpoint."""
+
+    TRAIN = auto()
+    TRAIN_WITH_CONSENT = auto()
+    READ = auto()
+    ROLL_BACK = auto()
+
+    @classmethod
+    def of_training(cls, wanted: ResumeSpec) -> Use:
+        return cls.TRAIN_WITH_CONSENT if wanted.accepts_change else cls.TRAIN
+
+    @property
+    def trains(self) -> bool:
+        return self in (Use.TRAIN, Use.TRAIN_WITH_CONSENT)
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """The outcome of a change that may run. The defaults describe an unchanged model.
+
+    messages: Notes and warnings for the user.
+    outdates_metrics: Whether the stored metrics do not describe the changed model.
+    has_other_labels: Whether the labels or their order have changed.
+    """
+
+    is_changed: bool = False
+    messages: tuple[str, ...] = ()
+    outdates_metrics: bool = False
+    has_other_labels: bool = False
+
+    def apply_to(self, manifest: Manifest, spec: ModelSpec) -> Manifest:
+        """Return the checkpoint without outdated metrics. Its counts and stream offsets stay."""
+        state = read_worker_state(manifest) if self.outdates_metrics else None
+        if state is None:
+            return manifest
+
+        metrics = new_metrics(spec.train.metrics)
+        with suppress(MetricsError):
+            metrics.restore(state.metrics)
+
+        # The earnings describe the traffic of all served models, so A/B tests continue.
+        earnings = metrics.earnings
+        metrics.reset_after(state.metrics)
+        metrics.earnings = earnings
+        return replace(manifest, worker=replace(state, metrics=metrics.to_dict()).encode())
+
+
+def review_change(
+    spec: ModelSpec,
+    location: Location,
+    manifest: Manifest,
+    use: Use,
+    *,
+    reset: Collection[str] = (),
+    notify: Callable[[str], None] = lambda _: None,
+) -> Review:
+    """Check a job against a checkpoint. Nothing is written, and no weights are read for an unchanged job.
+
+    spec: The job's model, fitted to the checkpoint.
+    reset: The parts of the model that start empty.
+    notify: Receives progress messages.
+    Raises IncompatibleModelError if the change is rejected, or another StoreError.
+    """
+    job = describe_model(spec.shards)
+    reviewer = _Reviewer(spec, location, manifest, use, notify)
+    if problems := find_incompatibilities(manifest.description, job, reset):
+        if use.trains:
+            raise IncompatibleModelError(location.url, problems)
+        raise reviewer.rejection(problems)
+
+    edits = find_edits(manifest.description, job, reset)
+    if edits.is_empty or not manifest.has_trained_model:
+        return Review()
+    return reviewer.review(edits)
+
+
+@dataclass(frozen=True, slots=True)
+class _Reviewer:
+    """The arguments of review_change()."""
+
+    spec: ModelSpec
+    location: Location
+    manifest: Manifest
+    use: Use
+    notify: Callable[[str], None]
+
+    def review(self, edits: Edits) -> Review:
+        untrained = self._untrained_parts(edits)
+        if untrained and not self.use.trains:
+            problem = f"the checkpoint has no trained weights for {_list_names(untrained)}"
+            raise self.rejection([problem, *edits.module.notes])
+
+        comparison = self._compare(edits)
+        if comparison is None:  # a recommender only counts, so it has no weights to mismatch
+            return Review(is_changed=edits.is_certain)
+
+        is_similar = all(label.is_similar for label in comparison.labels)
+        has_unchecked_keys = bool(edits.keys and comparison.obstacle)
+        if is_similar and not (edits.is_certain or untrained or has_unchecked_keys):
+            return Review()  # the edited keys have no effect
+
+        is_intended = self._is_intended(edits)
+        harm = _describe_harm(edits, comparison) + self._unchecked_removals(comparison)
+        if harm and not is_intended and self.use is not Use.TRAIN_WITH_CONSENT:
+            raise self.rejection([*harm, str(comparison)])
+
+        has_risen = any(label.has_risen for label in comparison.labels)
+        is_different = is_intended or bool(harm) or not is_similar
+        is_doubtful = is_intended or has_risen or bool(comparison.obstacle)
+        message = WarningMessage(comparison) if is_doubtful else RoutineMessage(comparison)
+        notes = [*edits.labels, *edits.module.notes]
+        if self.use is Use.READ:  # a reader changes nothing, so it needs only the warnings
+            notes = [*map(_as_note, notes)]
+        return Review(
+            is_changed=True,
+            messages=(*notes, message, *self._unchecked_inputs(edits, comparison)),
+            outdates_metrics=is_different or bool(edits.labels or edits.functions),
+            has_other_labels=bool(edits.labels),
+        )
+
+    def rejection(self, problems: list[str]) -> IncompatibleModelError:
+        """Return an error with the problems and the way out."""
+        epoch = self.manifest.at.epoch
+        previous = f"the job file and code that {_describe_origin(self.manifest)}"
+        if self.use.trains:
+            advice = (
+                f"Nothing was saved. Return to {previous}, or accept the change with --accept-change "
+                "(accept_change=True in Python). To try the change beside this model, give it a new "
+                "store and init_from"
+            )
+        elif self.use is Use.READ:
+            advice = f"Use {previous}, or apply the change with trilith train first"
+        else:
+            advice = f"The model is unchanged. Restart with --from {epoch} and {previous}"
+
+        if (matching := self._find_matching_epoch()) is not None:
+            advice += f". Checkpoint {matching} matches the current job file and code"
+        return IncompatibleModelError(self.location.url, problems, advice)
+
+    def _untrained_parts(self, edits: Edits) -> list[str]:
+        """Return the labels and the variables whose predictions would come from random weights."""
+        labels = [f"the label {name}" for name in edits.new_labels]
+        return [*labels, *edits.module.untrained, *self._new_built_in_layers(edits)]
+
+    def _new_built_in_layers(self, edits: Edits) -> list[str]:
+        variables = (variable for shard in self.spec.shards for variable in shard.dense)
+        random = {variable.name for variable in variables if variable.init_scale is not None}
+        conversion = build_reset_filter(self.manifest, self.spec.shards, edits.reset)
+        return sorted((random & edits.variables) - conversion.converted_variables)
+
+    def _is_intended(self, edits: Edits) -> bool:
+        """Return whether the edit itself states that predictions will change, so that it needs no consent."""
+        module = edits.module
+        if module.is_approximate and edits.features and self.use is not Use.ROLL_BACK:
+            return True
+
+        has_new_layers = "model" in edits.keys and bool(self._new_built_in_layers(edits))
+        return self.use.trains and (bool(edits.reset) or module.has_other_layers or has_new_layers)
+
+    def _unchecked_removals(self, comparison: Comparison) -> list[str]:
+        """Describe the features of an older checkpoint that the job drops, and that later examples no longer have."""
+        stored = {
+            feature.name for feature in self.manifest.description.features or () if feature.in_use
+        }
+        removed = sorted(stored & comparison.unrecorded)
+        if not removed:
+            return []
+
+        newest = CheckpointCatalog(self.location).take_inventory().newest_manifest
+        if newest is None or newest.description == self.manifest.description:
+            return []  # these features have never been trained
+        return [
+            f"the checkpoint uses {_list_names(removed)}, which the job and its recent records lack"
+        ]
+
+    def _unchecked_inputs(self, edits: Edits, comparison: Comparison) -> list[WarningMessage]:
+        """Warn of inputs that change the predictions at once, but that the stored examples cannot show."""
+        warnings = [
+            f"{function} was edited, and the stored weights were trained on its previous results; "
+            "if those differ, --reset the features that read its column"
+            for function in sorted(edits.functions)
+        ]
+
+        # A module reads a new feature through weights of zero, but a built-in model adds its embeddings at once.
+        if not self.spec.shards[0].trace:
+            warnings += [
+                f"the added feature {name} starts with trained embeddings, which may raise the loss "
+                "at first; the check has no values of it, so score the changed job on your own records"
+                for name in sorted(edits.sharing_features & comparison.unrecorded)
+            ]
+        return [*map(WarningMessage, warnings)]
+
+    def _compare(self, edits: Edits) -> Comparison | None:
+        """Compare the models, and replace a damaged or compacted file by others that hold the same rows."""
+        # Imported lazily, because an unchanged job needs none of it.
+        from trilith.job.changes.comparison import compare_models
+
+        manifest = self.manifest
+        damaged: set[str] = set()
+        while True:
+            try:
+                return compare_models(self.spec, self.location, manifest, edits, self.notify)
+            except (CorruptFileError, FileMissingError) as error:
+                if error.name in damaged:
+                    raise
+                damaged.add(error.name)
+                catalog = CheckpointCatalog(self.location)
+                intact = catalog.manifest_avoiding_damage(self.manifest, damaged)
+                if intact is None:
+                    raise
+                manifest = intact
+
+    def _find_matching_epoch(self) -> int | None:
+        """Return the newest other checkpoint that the job's own keys and code wrote."""
+        job = describe_model(self.spec.shards)
+        manifests = CheckpointCatalog(self.location).take_inventory().manifests
+        for at in sorted(manifests.keys() - {self.manifest.at}, reverse=True):
+            stored = manifests[at].description
+            if has_same_definition(stored, job) and not find_incompatibilities(stored, job):
+                return at.epoch
+        return None
+
+
+def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
+    """Return the reasons for which a change needs consent, if any."""
+    harm = [
+        f"the change clearly raises the {label.metric} of {label.label}"
+        for label in comparison.labels
+        if label.has_clearly_risen
+    ]
+
+    # If the two models cannot be compared, only an edit that keeps the module's logits is safe.
+    if edits.module.difference and (harm or comparison.obstacle):
+        advice = _FEATURE_ADVICE if edits.features else ""
+        harm.append(edits.module.difference + advice)
+    return harm
+
+
+def _as_note(message: str) -> str:
+    return message if isinstance(message, WarningMessage) else RoutineMessage(message)
+
+
+def _describe_origin(manifest: Manifest) -> str:
+    """Return a phrase that identifies the code of a checkpoint."""
+    text = f"wrote checkpoint {manifest.at.epoch} at {format_timestamp(manifest.created_us)} UTC"
+    if not manifest.description.definition:
+        return text
+
+    model = decompress_definition(manifest.description.definition).get("model", {})
+    if "module" not in model:
+        return text
+    if arguments := model.get("arguments"):
+        return f"{text} ({model['module']} with {json.dumps(arguments)})"
+    return f"{text} ({model['module']})"
+
+
+def _list_names(names: list[str]) -> str:
+    listed = ", ".join(names[:_MOST_NAMES])
+    others = len(names) - _MOST_NAMES
+    return f"{listed} and {others} more" if others > 0 else listed
