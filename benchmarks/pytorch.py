@@ -35,8 +35,8 @@ from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.model import prepare_for_inference
+from trilith.model.models.pytorch.runtimes import load_runtimes
 from trilith.model.pipeline import Pipeline
-from trilith.model.pytorch.runtimes import load_runtimes
 from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:

@@ -49,9 +49,9 @@ if TYPE_CHECKING:
     from trilith.job.errors import JobFileError as JobFileError
     from trilith.model.errors import FeatureError as FeatureError
     from trilith.model.errors import MissingExtraError as MissingExtraError
-    from trilith.model.pytorch.inputs import ModuleInputs as ModuleInputs
-    from trilith.model.pytorch.inputs import ModuleItems as ModuleItems
-    from trilith.model.pytorch.inputs import ModuleShapes as ModuleShapes
+    from trilith.model.models.pytorch.inputs import ModuleInputs as ModuleInputs
+    from trilith.model.models.pytorch.inputs import ModuleItems as ModuleItems
+    from trilith.model.models.pytorch.inputs import ModuleShapes as ModuleShapes
     from trilith.serving.client import PredictClient as PredictClient
     from trilith.serving.errors import BadRequestError as BadRequestError
     from trilith.serving.errors import BusyError as BusyError

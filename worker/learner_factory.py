@@ -145,7 +145,7 @@ class LearnerFactory:
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
     def _compute_own_loss(self, client: RoutingClient, held: Sequence[PreparedBatch]) -> float:
-        from trilith.model.pytorch.loss import LATEST_LOSS
+        from trilith.model.models.pytorch.loss import LATEST_LOSS
 
         total, builder = 0.0, LookupBuilder(self._layout.tables)
         for part in held:

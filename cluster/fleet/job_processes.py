@@ -14,7 +14,7 @@ from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.stream.source import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import delayed_examples_folder
-from trilith.model.pytorch.device import Placement
+from trilith.model.models.pytorch.device import Placement
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.reporting.heartbeat_thread import WorkerIdentity
 

@@ -16,8 +16,8 @@ from trilith.serving.recommend.factors import Factoriser, unknown_columns
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.model.pytorch.model import ModuleModel
-    from trilith.model.pytorch.towers import Tower
+    from trilith.model.models.pytorch.model import ModuleModel
+    from trilith.model.models.pytorch.towers import Tower
     from trilith.serving.predict.predictor import Predictor
 
 
@@ -28,7 +28,7 @@ def build_factoriser(predictor: Predictor, *, is_strict: bool = False) -> Factor
     """
     model = Pipeline.from_model(predictor.make_model())
     if isinstance(model.core, ModuleCore):
-        from trilith.model.pytorch.loss import warn_once
+        from trilith.model.models.pytorch.loss import warn_once
 
         try:
             if towers := cast("ModuleModel", model.core).towers(predictor.spec):

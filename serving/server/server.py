@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.listening import PortUnavailableError
-from trilith.model.pytorch.runtimes import serving_from
+from trilith.model.models.pytorch.runtimes import serving_from
 from trilith.serving.config import RecommendSettings, ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.server.handlers import ModelHandlers

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from trilith.cli.app import app
-from trilith.model.pytorch import runtimes
+from trilith.model.models.pytorch import runtimes
 from trilith.ps.store.graphs import StoredGraphs
 
 pytest.importorskip("torch")

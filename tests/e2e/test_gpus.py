@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from tests.e2e.shop import BEFORE, ITEM, USER, records, shop_job
-from trilith.model.pytorch.device import Placement
+from trilith.model.models.pytorch.device import Placement
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 SOURCE = {"format": "synthetic", "records": 600, "partitions": 2}

@@ -34,8 +34,8 @@ from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.pytorch import export, runtimes
-from trilith.model.pytorch.runtimes import Runtime
+from trilith.model.models.pytorch import export, runtimes
+from trilith.model.models.pytorch.runtimes import Runtime
 from trilith.tools.backtest.run import backtest_plan
 
 pytestmark = [

@@ -29,8 +29,8 @@ from trilith.base.errors import SpecError
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.model.pytorch import runtimes
-from trilith.model.pytorch.runtimes import Runtime
+from trilith.model.models.pytorch import runtimes
+from trilith.model.models.pytorch.runtimes import Runtime
 from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
 

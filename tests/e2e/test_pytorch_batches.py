@@ -11,7 +11,7 @@ from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
-from trilith.model.pytorch.batch_norm import streaming_batch_norm
+from trilith.model.models.pytorch.batch_norm import streaming_batch_norm
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 

@@ -124,7 +124,7 @@ def test_an_edit_that_reorders_inputs_gives_the_model_another_fingerprint(tmp_pa
 
 
 def test_a_run_without_new_records_saves_the_trace(tmp_path, monkeypatch) -> None:
-    from trilith.model.pytorch.variables import ModuleVariables
+    from trilith.model.models.pytorch.variables import ModuleVariables
 
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(ModuleVariables, "attach_to", lambda _, shard, __: shard)

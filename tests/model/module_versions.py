@@ -13,7 +13,7 @@ import pytest
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.spec_builder import build_spec
-from trilith.model.pytorch.module import persistent_buffers
+from trilith.model.models.pytorch.module import persistent_buffers
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.dense_fit import DenseFit, PartNames

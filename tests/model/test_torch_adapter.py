@@ -13,7 +13,7 @@ import pytest
 from tests.model.references import example_batch, random_inputs
 from trilith.model.errors import MissingExtraError, ModelOptionsError
 from trilith.model.features import FeatureLayout, FidField
-from trilith.model.pytorch.adapter import TorchModel
+from trilith.model.models.pytorch.adapter import TorchModel
 
 LAYOUT = FeatureLayout(
     (FidField("a", 1, "t"), FidField("s", 2, "t", "sum"), FidField("m", 3, "t", "mean")), ("x", "y")

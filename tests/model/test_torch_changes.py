@@ -10,8 +10,8 @@ import pytest
 
 from tests.model.module_versions import FEATURES, REPLACED, Version
 from tests.seeds import seed_of
-from trilith.model.pytorch.changes.interpreter import run_trace
-from trilith.model.pytorch.changes.trace import Step, Trace
+from trilith.model.models.pytorch.changes.interpreter import run_trace
+from trilith.model.models.pytorch.changes.trace import Step, Trace
 
 torch = pytest.importorskip("torch")
 

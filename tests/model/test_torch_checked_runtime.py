@@ -7,9 +7,9 @@ import pytest
 
 from trilith.model.errors import ModelError, ModelOptionsError
 from trilith.model.features import FeatureLayout, FidField
-from trilith.model.pytorch import export, runtimes
-from trilith.model.pytorch.checked_runtime import CheckedRuntime
-from trilith.model.pytorch.module import ModuleSpec
+from trilith.model.models.pytorch import export, runtimes
+from trilith.model.models.pytorch.checked_runtime import CheckedRuntime
+from trilith.model.models.pytorch.module import ModuleSpec
 
 LAYOUT = FeatureLayout((FidField("item", 1, "default"), FidField("seen", 1, "default", longest=8)))
 SPEC = ModuleSpec("tests.model.modules:Everything", ".", "{}", LAYOUT, 4, 1, 0)

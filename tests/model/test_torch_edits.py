@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from tests.model.module_versions import FEATURES, REPLACED, Version
-from trilith.model.pytorch.buffers import decode_buffer, encode_buffer
-from trilith.model.pytorch.changes.trace import Trace
+from trilith.model.models.pytorch.buffers import decode_buffer, encode_buffer
+from trilith.model.models.pytorch.changes.trace import Trace
 from trilith.ps.store.module_change import ModuleChange
 
 

@@ -11,13 +11,13 @@ import pytest
 from tests.processes import wait_until_gone
 from trilith.model.errors import ModelError
 from trilith.model.features import FeatureLayout
-from trilith.model.pytorch import export, fingerprint, runtimes
-from trilith.model.pytorch.module import ModuleSpec
+from trilith.model.models.pytorch import export, fingerprint, runtimes
+from trilith.model.models.pytorch.module import ModuleSpec
 
 pytestmark = pytest.mark.system
 # The exporter runs the code in __reduce__ when it loads the spec, and then outlasts the wait of the test.
 KILLED_SERVER = """
-from trilith.model.pytorch.runtimes import onnx_graph
+from trilith.model.models.pytorch.runtimes import onnx_graph
 
 class Spec:
     def __reduce__(self):

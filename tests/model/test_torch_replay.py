@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from tests.model.module_versions import Version
-from trilith.model.pytorch.changes.replay import Replay, ReplayError, TracedModel
-from trilith.model.pytorch.changes.trace import Trace
+from trilith.model.models.pytorch.changes.replay import Replay, ReplayError, TracedModel
+from trilith.model.models.pytorch.changes.trace import Trace
 
 torch = pytest.importorskip("torch")
 

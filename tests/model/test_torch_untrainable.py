@@ -8,9 +8,9 @@ import pytest
 import trilith
 from tests.e2e.shop import ITEM
 from trilith.model.features import FeatureLayout
-from trilith.model.pytorch.checks import validate_spec
-from trilith.model.pytorch.module import ModuleSpec
-from trilith.model.pytorch.untrainable import describe_untrainable
+from trilith.model.models.pytorch.checks import validate_spec
+from trilith.model.models.pytorch.module import ModuleSpec
+from trilith.model.models.pytorch.untrainable import describe_untrainable
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 nn = torch.nn

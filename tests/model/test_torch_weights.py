@@ -14,7 +14,7 @@ from tests.model.references import example_batch, random_inputs
 from tests.more import extra_cases
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.pytorch import module, weights
+from trilith.model.models.pytorch import module, weights
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 nn = torch.nn
@@ -229,7 +229,7 @@ class Attends(nn.Module):
 @pytest.mark.parametrize("how", ["layer", "function", "product"])
 @pytest.mark.parametrize(("queries", "chunks"), [(1, [9]), (100, [4, 4, 2])])
 def test_only_self_attention_makes_several_passes(tmp_path, monkeypatch, how, queries, chunks):
-    monkeypatch.setattr("trilith.model.pytorch.memory._MOST_VALUES", 4 * 100**2)
+    monkeypatch.setattr("trilith.model.models.pytorch.memory._MOST_VALUES", 4 * 100**2)
     keys = {"kind": "torch", "module": f"{__name__}:Attends", "dim": 4, "served_by": "torch"}
     keys["arguments"] = {"how": how, "queries": queries}
     features = [ITEM, {"name": "seen", "kind": "sequence", "of": "item", "last": 100}]
@@ -252,7 +252,7 @@ class AttendsToFeatures(nn.MultiheadAttention):
 
 
 def test_a_module_without_sequences_also_runs_in_chunks(tmp_path, monkeypatch):
-    monkeypatch.setattr("trilith.model.pytorch.memory._MOST_VALUES", 3 * 4 * 20**2)
+    monkeypatch.setattr("trilith.model.models.pytorch.memory._MOST_VALUES", 3 * 4 * 20**2)
     keys = {"kind": "torch", "module": f"{__name__}:AttendsToFeatures", "dim": 4}
     plan = resolve_plan(load_job(shop_job(tmp_path, records(9), features=[ITEM], model=keys)))
     model = plan.make_model().core

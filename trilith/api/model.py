@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
     from trilith.ingest.stream.events import EventChunk
-    from trilith.model.pytorch.inputs import ModuleInputs
+    from trilith.model.models.pytorch.inputs import ModuleInputs
     from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue

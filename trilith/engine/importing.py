@@ -28,10 +28,10 @@ from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.model import BUFFER
+from trilith.model.models.pytorch.buffers import BYTES
+from trilith.model.models.pytorch.model import ModuleModel
+from trilith.model.models.pytorch.module import import_torch
 from trilith.model.pipeline import Pipeline
-from trilith.model.pytorch.buffers import BYTES
-from trilith.model.pytorch.model import ModuleModel
-from trilith.model.pytorch.module import import_torch
 from trilith.ps.block.block import Cursor, TableDelta
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers.initial_state import initial_state

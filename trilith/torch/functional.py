@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn import functional
 
 if TYPE_CHECKING:
-    from trilith.model.pytorch.inputs import ModuleItems
+    from trilith.model.models.pytorch.inputs import ModuleItems
 
 
 def padding_mask(history: Tensor, lengths: Tensor) -> Tensor:

@@ -12,7 +12,7 @@ from trilith.base.errors import CorruptFileError
 from trilith.job.changes.excerpt import excerpt_weights, read_excerpt
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.pytorch.model import ModuleModel
+from trilith.model.models.pytorch.model import ModuleModel
 from trilith.model.recent_examples import read_recent_examples
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.label_change import renamed_inputs

@@ -16,8 +16,8 @@ from tests.serving.parts import FM, SHARDS, PartChild, PartedModel, PartServers,
 from tests.serving.world import DEADLINE_S, NOW_US, SPEC, TABLE, wait_until_used
 from trilith.base.clock import ManualClock
 from trilith.model.labeling.heads import Head, HeadsLoss
+from trilith.model.models.pytorch.adapter import TorchModel
 from trilith.model.models.registry import build_model
-from trilith.model.pytorch.adapter import TorchModel
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
 from trilith.serving.client import PredictClient

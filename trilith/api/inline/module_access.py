@@ -12,9 +12,9 @@ from trilith.base.errors import SpecError
 from trilith.ingest.errors import RecordsError
 from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.features.lookup import LookupBuilder
+from trilith.model.models.pytorch.model import ModuleModel
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
-from trilith.model.pytorch.model import ModuleModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.engine.engine import Engine
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.batch import Batch
-    from trilith.model.pytorch.inputs import ModuleInputs
+    from trilith.model.models.pytorch.inputs import ModuleInputs
     from trilith.tools.scoring.records import ExampleReader, ScoringExamples
 
 

@@ -16,9 +16,9 @@ from trilith.job.errors import JobFileError
 from trilith.job.recipe.objective import with_objectives
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.errors import ModelError
+from trilith.model.models.pytorch.changes.replay import ReplayError
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
-from trilith.model.pytorch.changes.replay import ReplayError
 from trilith.model.recent_examples import read_recent_examples
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.label_change import label_sources, renamed_inputs

@@ -15,9 +15,9 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.recipe.definition import decompress_definition
 from trilith.job.schema.document import Document
 from trilith.job.schema.job_file import validate_job
-from trilith.model.models.pytorch import PyTorchModel
-from trilith.model.pytorch.changes.equality import is_same_trace
-from trilith.model.pytorch.changes.replay import TracedModel
+from trilith.model.models.pytorch.changes.equality import is_same_trace
+from trilith.model.models.pytorch.changes.replay import TracedModel
+from trilith.model.models.pytorch.options import PyTorchModel
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -8,15 +8,15 @@ from trilith.model.pipeline import Pipeline
 from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
-    from trilith.model.pytorch.model import ModuleModel
+    from trilith.model.models.pytorch.model import ModuleModel
 
 
 def with_objectives(metrics: MetricsSpec, model: Model) -> MetricsSpec:
     """Return the metrics settings that suit the model's own loss, if it has one. Raises ModelOptionsError."""
     if (core := Pipeline.from_model(model).own_loss) is None:
         return metrics
-    from trilith.model.pytorch.loss import warn_once
-    from trilith.model.pytorch.objective import find_objective
+    from trilith.model.models.pytorch.loss import warn_once
+    from trilith.model.models.pytorch.objective import find_objective
 
     spec = cast("ModuleModel", core).variables.spec
     labels = enumerate(metrics.heads or [("", metrics.of_numbers)])

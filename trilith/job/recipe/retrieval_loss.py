@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job.schema.compatibility import require_compatible
-from trilith.model.models.pytorch import PyTorchModel
+from trilith.model.models.pytorch.options import PyTorchModel
 from trilith.model.pipeline import find_module_core
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.fm import FmModel
 from trilith.model.models.logistic import LogisticModel
-from trilith.model.models.pytorch import PyTorchModel
+from trilith.model.models.pytorch.options import PyTorchModel
 from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from trilith.base.clock import thread_cpu_s
 from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.passes import pass_number
-from trilith.model.pytorch.device import Placement
+from trilith.model.models.pytorch.device import Placement
 from trilith.tools.compare.blocks import BlockSums
 from trilith.tools.compare.shared_batches import SharedBatches
 from trilith.tools.compare.trials import TrialOutcome, TrialProgress

@@ -1,0 +1,137 @@
+"""Gather a PyTorch module's input arrays from embedding rows, and scatter their gradients back."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.batch import Inputs
+from trilith.model.kernels.embedding import scatter
+from trilith.model.models.embedding import Embedding
+from trilith.model.models.scratch import Scratch
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterator, Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.batch import FidColumn
+    from trilith.model.features import FidField
+    from trilith.model.features.candidates import Candidates
+    from trilith.model.models.pytorch.module import ModuleSpec
+
+
+class InputArrays:
+    """Builds the arrays of the features in `spec`. Each call reuses the memory of the previous one."""
+
+    def __init__(self, spec: ModuleSpec) -> None:
+        self.spec = spec
+        self._embedding = Embedding(
+            replace(spec.layout, fields=spec.id_fields), spec.dim, lead=True
+        )
+        self._is_id_field = np.array([f.longest is None for f in spec.layout.fields], np.bool_)
+        self._scratch = Scratch()
+
+    def restricted_to(self, names: Container[str]) -> InputArrays:
+        """Return a builder that leaves out all ID features and histories except `names`."""
+        spec = self.spec
+        layout = replace(
+            spec.layout, fields=tuple(f for f in spec.layout.fields if f.name in names)
+        )
+        never_empty = tuple(name for name in spec.never_empty if name in names)
+        return InputArrays(replace(spec, layout=layout, never_empty=never_empty))
+
+    def chunks(
+        self, inputs: Inputs | Candidates, size: int, context: Container[str] = ()
+    ) -> Iterator[list[Any]]:
+        """Yield the inputs of `size` examples at a time as a flat list (see ModuleSpec), which the module may modify.
+
+        context: The histories that all examples share, which get only one row.
+        """
+        n = len(inputs.numbers)
+        spec, embedding = self.spec, self._embedding
+        ids, linear = self._scratch.matrix("ids", n, embedding.width), np.zeros(n, np.float32)
+        if isinstance(inputs, Inputs):
+            embedding.forward(inputs, linear, ids)
+            tables = inputs.rows
+        else:
+            places = inputs.place_matrix()[self._is_id_field]
+            embedding.forward_pooled(inputs.rows, places, linear, ids)
+            tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
+        dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
+        vectors = {name: _with_zero_row(tables[name][:, 1 : 1 + dim]) for name, dim in dims.items()}
+        columns = [
+            _row_indices(inputs, f, repeat=f.name not in context) for f in spec.history_fields
+        ]
+        for begin in range(0, max(n, 1), size):
+            rows, weights = slice(begin, begin + size), []
+            arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
+            for field, whole in zip(spec.history_fields, columns, strict=True):
+                column = whole.slice(slice(0, 1) if field.name in context else rows)
+                places = _padded_places(column, field, len(tables[field.table]))
+                arrays += [vectors[field.table].take(places, axis=0), column.lengths]
+                if field.weighted:
+                    weights.append(_pad_lists(column.weights, column, field, 0))
+            yield arrays + weights
+
+    def row_gradients(self, inputs: Inputs, gradients: Sequence[F32]) -> dict[str, F32]:
+        """Return each table's row gradients, given those of the tensors of ModuleSpec.enable_gradients()."""
+        dids, dlinear, *dhistories = gradients
+        rows = self._embedding.backward(inputs, dlinear, dids)
+        for field, padded in zip(self.spec.history_fields, dhistories, strict=True):
+            places = history_rows(inputs, field, len(rows[field.table])).reshape(-1)
+            grads = _with_zero_row(rows[field.table])
+            none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
+            out = grads.shape[1], 1, grads.reshape(-1)
+            scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
+            rows[field.table] = grads[:-1]
+        return rows
+
+
+def history_rows(inputs: Inputs, history: FidField, padding: int) -> I64:
+    """Return the table rows of the entries of a batch's histories, int64[n, longest]."""
+    return _padded_places(_row_indices(inputs, history), history, padding)
+
+
+def _with_zero_row(rows: F32) -> F32:
+    return np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
+
+
+def _row_indices(
+    inputs: Inputs | Candidates, field: FidField, *, repeat: bool = False
+) -> FidColumn:
+    """Return a field's column with row indices in place of IDs; see Candidates.row_indices()."""
+    if not isinstance(inputs, Inputs):
+        number = inputs.layout.field_names.index(field.name)
+        return inputs.row_indices([number], repeat=repeat)[field.name]
+    places = inputs.lookups[field.table].inverse[field.name].view(np.uint64)
+    return replace(inputs.batch.columns[field.name], fids=places)
+
+
+def _padded_places(indices: FidColumn, history: FidField, padding: int) -> I64:
+    """Return the table rows of each example's entries, int64[k, longest]."""
+    padded: I64 = _pad_lists(indices.fids.view(np.int64), indices, history, padding)
+    return padded
+
+
+def _pad_lists(values: Any, column: FidColumn, history: FidField, padding: int) -> Any:
+    """Return a matrix with a row for each example, given one value for each entry of a history."""
+    mask = np.arange(history.longest or 0) < column.lengths[:, None]
+    padded = np.full(mask.shape, padding, values.dtype)
+    padded[mask] = values
+    return padded
+
+
+def examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
+    """Return whether all examples have the same values of the features in `spec.context`."""
+    spans, size = spec.layout.dense_slices, len(inputs.numbers)
+    arrays: list[Any] = [inputs.numbers[:, spans[name]] for name in spec.context if name in spans]
+    varying = spec.layout.fields
+    if not isinstance(inputs, Inputs):
+        varying = tuple(varying[at] for at in inputs.order[inputs.shared :].tolist())
+    for column in (_row_indices(inputs, f) for f in varying if f.name in spec.context):
+        arrays += [column.lengths, column.weights, column.fids]
+    # A list's lengths are compared first, so its values can then be split evenly.
+    rows = (array.reshape(size, -1) for array in arrays if array is not None)
+    return all((values == values[0]).all() for values in rows)

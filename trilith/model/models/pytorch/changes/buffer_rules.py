@@ -1,0 +1,92 @@
+"""Decide which buffers keep their stored values (docs/design/pytorch.md#buffers)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.model.models.pytorch.changes.matching import match_equal_keys, with_counts
+from trilith.model.models.pytorch.changes.trace import Constant, VariableName
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Mapping
+
+    from trilith.model.models.pytorch.changes.job_edit import JobEdit
+    from trilith.model.models.pytorch.changes.trace import Argument, Buffer, Trace
+
+
+def random_float_buffers(*traces: Trace) -> set[str]:
+    """Return the buffers that act as frozen layers, such as random projections."""
+    return {
+        name
+        for trace in traces
+        for name, buffer in trace.buffers.items()
+        if buffer.origin == "random" and buffer.dtype == "float32"
+    }
+
+
+def irregular_buffers(old: Trace, new: Trace, edit: JobEdit) -> set[str]:
+    """Return the buffers that look random, if added or removed features may have redrawn them."""
+    if not edit.silent or edit.resized:
+        return set()
+    buffers = [*old.buffers.items(), *new.buffers.items()]
+    return {name for name, buffer in buffers if buffer.origin == "irregular"}
+
+
+def follows_job(old: Buffer, new: Buffer, edit: JobEdit) -> bool:
+    """Return whether a buffer must take the code's values, because they follow from the features or labels."""
+    return old.shape != new.shape or (not edit.is_empty and new.is_edited(old))
+
+
+def kept_buffers(
+    old: Trace, new: Trace, edit: JobEdit, sources: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the stored name of each buffer that keeps its values. This leaves out the traces' variables.
+
+    sources: The stored names that are known so far. A buffer follows the variables of its layer.
+    """
+    pairs = {name: sources[name] for name in new.constant_buffers if name in sources}
+    layers = {
+        VariableName.parse(name).layer: VariableName.parse(source).layer
+        for name, source in sources.items()
+    }
+
+    old_names = {name: VariableName.parse(name) for name in old.constant_buffers}
+    new_names = {name: VariableName.parse(name) for name in new.constant_buffers}
+    in_stored_layers = {
+        name: parts._replace(layer=layers[parts.layer])
+        for name, parts in new_names.items()
+        if parts.layer in layers
+    }
+    pairs = match_equal_keys(old_names, in_stored_layers, pairs)
+    pairs = match_equal_keys(old_names, new_names, pairs)
+    pairs = match_equal_keys(_use_keys(old), _use_keys(new), pairs)
+
+    return {
+        name: source
+        for name, source in pairs.items()
+        if not follows_job(old.buffers[source], new.buffers[name], edit)
+        and edit.reset.isdisjoint([name, source])
+    }
+
+
+def with_kept_values(new: Trace, old: Trace, kept: Mapping[str, str]) -> Trace:
+    """Return the job's trace with the stored trace's values in the buffers that are kept."""
+    stored = {constant.buffer: constant.values for constant in old.constants()}
+
+    def convert(argument: Argument) -> Argument:
+        if isinstance(argument, Constant) and kept.get(argument.buffer) in stored:
+            return replace(argument, values=stored[kept[argument.buffer]])
+        return argument
+
+    return new.with_arguments(convert)
+
+
+def _use_keys(trace: Trace) -> dict[str, Hashable]:
+    """Return the properties by which a renamed buffer is recognized, in the order of use."""
+    keys = {}
+    for name in trace.in_order_of_use(trace.constant_buffers):
+        buffer = trace.buffers[name]
+        kind = VariableName.parse(name).kind
+        keys[name] = (kind, buffer.shape, buffer.dtype, buffer.origin, trace.first_operator(name))
+    return with_counts(keys)

@@ -1,0 +1,130 @@
+"""Match the indexes of a stored variable to those of the job's variable, by their owners."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import numpy as np
+
+from trilith.model.models.pytorch.changes.owner_sets import are_nested
+from trilith.ps.store.module_change import AxisMatch, Move
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Hashable, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.model.models.pytorch.changes.job_edit import JobEdit
+    from trilith.model.models.pytorch.changes.owner_sets import OwnerSet, OwnerSets
+
+_Item = TypeVar("_Item")
+
+
+class VariableMatch(NamedTuple):
+    """The matching indexes of a variable.
+
+    is_explained: Whether the edit accounts for all indexes without a match.
+    removed_inputs: The stored indexes along the last axis whose owners are gone.
+    """
+
+    axes: list[AxisMatch]
+    is_explained: bool
+    removed_inputs: I64
+
+
+def match_variable(
+    old: Sequence[OwnerSets], new: Sequence[OwnerSets], edit: JobEdit, gone: OwnerSet
+) -> VariableMatch:
+    """Match each axis of a variable. `gone` holds the owners whose stored indexes may be dropped."""
+    axes = []
+    is_explained = True
+    for before, now in zip(old, new, strict=True):
+        pairs = sorted(_match_axis(before, now, edit).items())
+        match = AxisMatch(*np.array(pairs, np.int64).reshape(-1, 2).T)
+        axes.append(match)
+
+        dropped = np.delete(np.arange(len(before)), match.stored)
+        is_gone = (before[dropped] & gone) != 0
+
+        # A new index with the owners of a kept one is a further unit of a layer, and no new input.
+        repeated = set(np.delete(now, match.new)) & set(now[match.new])
+        is_wider = any(not owners & edit.resized for owners in repeated)
+        if is_wider or not is_gone.all():
+            is_explained = False
+
+    return VariableMatch(axes, is_explained, removed_inputs=dropped[is_gone])
+
+
+def whole_move(source: str, shape: Sequence[int]) -> Move:
+    """Return the move that copies a stored variable unchanged."""
+    return Move(source, [AxisMatch(np.arange(size), np.arange(size)) for size in shape or (1,)])
+
+
+def match_equal_keys(
+    old: Mapping[_Item, Hashable], new: Mapping[_Item, Hashable], matches: Mapping[_Item, _Item]
+) -> dict[_Item, _Item]:
+    """Extend a map from new to old items by the unmatched items with equal keys, in order."""
+    taken = set(matches.values())
+    free: dict[Hashable, deque[_Item]] = defaultdict(deque)
+    for item, key in old.items():
+        if item not in taken:
+            free[key].append(item)
+
+    extended = dict(matches)
+    for item, key in new.items():
+        if item not in matches and free[key]:
+            extended[item] = free[key].popleft()
+    return extended
+
+
+def with_counts(keys: Mapping[_Item, Hashable]) -> dict[_Item, Hashable]:
+    """Add its frequency to each key, so that only groups of equal size match."""
+    counts = Counter(keys.values())
+    return {item: (key, counts[key]) for item, key in keys.items()}
+
+
+def _match_axis(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> dict[int, int]:
+    """Match indexes with equal owners, then with equal features, and then with more or fewer features.
+
+    Labels count as features here.
+    """
+    if _is_recomputed_in_place(before, now, edit):
+        return {index: index for index in range(len(now))}
+
+    old_owners = dict(enumerate(before))
+    new_owners = dict(enumerate(now))
+    matches = match_equal_keys(with_counts(old_owners), with_counts(new_owners), {})
+
+    old_features = dict(enumerate(before & edit.features_and_labels))
+    new_features = dict(enumerate(now & edit.features_and_labels))
+    matches = match_equal_keys(old_features, new_features, matches)
+
+    free = _unmatched(old_features, matches.values(), edit)
+    for index in _unmatched(new_features, matches.keys(), edit):
+        for stored in free:
+            if are_nested(old_features[stored], new_features[index]):
+                matches[index] = stored
+                free.remove(stored)
+                break
+    return matches
+
+
+def _is_recomputed_in_place(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> bool:
+    """Return whether other code computes the same inputs in the same order, as after a new activation."""
+    if edit.changed or len(before) != len(now) or Counter(before) == Counter(now):
+        return False
+
+    operators = edit.bits.every("operator")
+    if np.array_equal(before | operators, now | operators):
+        return True
+
+    old_features = before & edit.features_and_labels
+    new_features = now & edit.features_and_labels
+    may_be_reordered = Counter(old_features) == Counter(new_features)
+    return not may_be_reordered and all(map(are_nested, old_features, new_features))
+
+
+def _unmatched(owners: Mapping[int, OwnerSet], taken: Collection[int], edit: JobEdit) -> list[int]:
+    """Return the indexes that are not taken, with those of added and removed features last."""
+    indexes = sorted(owners.keys() - set(taken))
+    return sorted(indexes, key=lambda index: bool(owners[index] & edit.changed))

@@ -1,0 +1,132 @@
+"""Find the stored variable that each of the job's variables continues."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.model.models.pytorch.changes.matching import match_equal_keys, with_counts
+from trilith.model.models.pytorch.changes.owner_sets import are_nested
+from trilith.model.models.pytorch.changes.trace import VariableName
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Hashable, Mapping
+
+    from trilith.model.models.pytorch.changes.job_edit import JobEdit
+    from trilith.model.models.pytorch.changes.owner_sets import OwnerSet
+    from trilith.model.models.pytorch.changes.trace import Shape
+    from trilith.model.models.pytorch.changes.version import Version
+
+
+class _Use(NamedTuple):
+    """The properties of a variable that do not depend on its name.
+
+    role: Whether it is a parameter or a buffer, its rank, and the operator that reads it.
+    owners: The features and labels that own all of it.
+    inputs: The features, labels and operators along its last axis.
+    shapes: Its shape, and those of the variables in the same computation, such as a weight's bias.
+    """
+
+    role: Hashable
+    owners: OwnerSet
+    inputs: frozenset[OwnerSet]
+    shapes: tuple[Shape, ...]
+
+
+def pair_by_name(
+    old: Version, new: Version, edit: JobEdit, sources: Mapping[str, str]
+) -> dict[str, str]:
+    """Extend a map from the job's variables to stored ones. The members of a list of layers follow their owners."""
+    sources = dict(sources)
+    if old.first_results and new.first_results:
+        sources = match_equal_keys(_name_keys(old, edit), _name_keys(new, edit), sources)
+
+    free = {VariableName.parse(name): name for name in old.axes.keys() - sources.values()}
+    for name in new.axes:
+        source = free.get(VariableName.parse(name))
+        if source is None or name in sources:
+            continue
+
+        # The name may have passed to another kind of layer, or to the layer of another feature.
+        before = old.owners_of(source)
+        now = new.owners_of(name)
+        has_other_owner = (before | now) & edit.changed and not are_nested(before, now)
+        if len(old.axes[source]) == len(new.axes[name]) and not has_other_owner:
+            sources[name] = source
+    return sources
+
+
+def pair_by_use(
+    old: Version, new: Version, edit: JobEdit, sources: Mapping[str, str]
+) -> dict[str, str]:
+    """Extend a map from the job's variables to stored ones, by ever looser criteria. Ties go by the order of use."""
+    if not (old.trace.steps and new.trace.steps):
+        return match_equal_keys(_shape_keys(old), _shape_keys(new), sources)
+
+    criteria: list[Callable[[_Use], Hashable]] = [
+        lambda use: use,
+        lambda use: (use.role, use.owners, use.shapes),
+    ]
+    if edit.changed or edit.resized:  # these explain other shapes and owners
+        criteria += [lambda use: (use.role, use.owners), lambda use: use.role]
+
+    old_uses = _describe_uses(old, edit)
+    new_uses = _describe_uses(new, edit)
+    for criterion in criteria:
+        old_keys = _use_keys(old_uses, criterion, set(sources.values()))
+        new_keys = _use_keys(new_uses, criterion, sources)
+        sources = match_equal_keys(with_counts(old_keys), with_counts(new_keys), sources)
+
+    # If layers were also added or removed, the groups differ in size.
+    return match_equal_keys(old_uses, new_uses, sources)
+
+
+def _name_keys(version: Version, edit: JobEdit) -> dict[str, Hashable]:
+    """Return each variable's name without list indexes, its owners and its rank."""
+    keys = {}
+    for name, axes in version.axes.items():
+        kind, layer, attribute = VariableName.parse(name)
+        words = ["" if word.isdecimal() else word for word in (*layer, attribute)]
+        path = tuple(edit.new_names.get(word, word) for word in words)
+        keys[name] = (kind, path, version.owners_of(name), len(axes))
+    return with_counts(keys)
+
+
+def _shape_keys(version: Version) -> dict[str, Hashable]:
+    """Return the only properties that identify a renamed variable without a trace of its use."""
+    shapes = sorted(version.trace.variables.items())
+    parts = ((name, VariableName.parse(name), shape) for name, shape in shapes)
+    return with_counts({name: (part.kind, part.attribute, shape) for name, part, shape in parts})
+
+
+def _describe_uses(version: Version, edit: JobEdit) -> dict[str, _Use]:
+    """Describe the variables in the order of use, except for those of added or removed features and labels."""
+    trace = version.trace
+    names = trace.in_order_of_use(trace.variables)
+    without_variables = ~edit.bits.every("variable")
+
+    computations = {name: version.first_results.get(name, name) for name in names}
+    shapes = defaultdict(list)
+    for name in names:
+        shapes[computations[name]].append(trace.variables[name])
+
+    return {
+        name: _Use(
+            role=(
+                VariableName.parse(name).kind,
+                len(version.axes[name]),
+                trace.first_operator(name),
+            ),
+            owners=version.owners_of(name),
+            inputs=frozenset(version.axes[name][-1] & without_variables),
+            shapes=(trace.variables[name], *shapes[computations[name]]),
+        )
+        for name in names
+        if not version.owners_of(name) & edit.changed
+    }
+
+
+def _use_keys(
+    uses: Mapping[str, _Use], criterion: Callable[[_Use], Hashable], taken: Collection[str]
+) -> dict[str, Hashable]:
+    return {name: criterion(use) for name, use in uses.items() if name not in taken}

@@ -1,0 +1,360 @@
+"""Construction and inputs of a user-defined PyTorch module. torch is imported on first use."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import sys
+import threading
+import traceback
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache, cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from trilith.base.collector import exclude_imports_from_collections
+from trilith.model.columns.computed import conflicting_source_path, import_function
+from trilith.model.errors import FeatureError, ModelOptionsError
+from trilith.model.extras import import_extra
+from trilith.model.models.pytorch.context import ContextInputs, Sharing
+from trilith.model.models.pytorch.inputs import ModuleInputs, ModuleShapes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Sequence
+
+    from trilith.model.features import FeatureLayout, FidField
+
+# A module's inputs as a flat list (see ModuleSpec), or its parameters and buffers.
+Arrays = list[NDArray[Any]]
+
+# PyTorch has one global random generator per process and device.
+_chance = threading.RLock()
+# Copying a tensor with fewer values takes less time than an autograd function in Python.
+_LEAST_ALIASED = 1 << 16
+
+
+def import_torch() -> Any:
+    """Import and return torch. Raises MissingExtraError if it is not installed."""
+    if "torch" not in sys.modules and Path("/sys/kernel/mm/transparent_hugepage").exists():
+        # Large tensors then get huge pages, which halves the cost of allocating each batch's gradients.
+        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    return import_extra("torch", "torch", "a model of kind torch")
+
+
+def import_class(path: str, folder: Path) -> Any:
+    """Import a module's class. Raises FeatureError or MissingExtraError."""
+    import_torch()
+    exclude_imports_from_collections()  # collecting PyTorch's objects would delay the exit by a second
+    return import_function(path, folder)
+
+
+@contextmanager
+def seeded_rng(seed: int, device: Any = None) -> Iterator[None]:
+    """Seed the random generators of the CPU and of a torch.device within the context, and restore them afterward.
+
+    The device becomes the current device of this thread.
+    """
+    torch, seed = import_torch(), seed % (1 << 63)
+    backend: Any = device and getattr(torch, device.type, None)
+    with _chance, ExitStack() as restore:
+        restore.callback(torch.set_rng_state, torch.get_rng_state())
+        torch.default_generator.manual_seed(seed)
+        if hasattr(backend, "manual_seed"):
+            if hasattr(backend, "set_device"):  # Apple's backend has only one device
+                backend.set_device(device)
+            restore.callback(backend.set_rng_state, backend.get_rng_state(device), device)
+            backend.manual_seed(seed)
+        yield
+
+
+def intercept_calls(call: Callable[[Any, Sequence[Any], dict[str, Any]], Any]) -> Any:
+    """Return a context manager in which call(function, args, kwargs) runs in place of each PyTorch function."""
+    mode = _interceptor_class()()
+    mode.call = call
+    return mode
+
+
+@cache
+def _interceptor_class() -> Any:
+    base: Any = import_torch().overrides.TorchFunctionMode
+
+    class Interceptor(base):  # type: ignore[misc]
+        def __torch_function__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+            return self.call(func, args, kwargs or {})
+
+    return Interceptor
+
+
+@dataclass(frozen=True)
+class ModuleSpec:
+    """The settings needed to create the same PyTorch module in any process.
+
+    Tensors are passed as a flat list: the concatenated embeddings, linear, dense inputs, then each history's
+    embeddings and lengths, and last the weights of sequences. The fields with defaults come from model.models.pytorch.checks.
+
+    path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
+    never_empty: The histories that get one all-zero entry when they are empty.
+    has_own_statistics: Whether the module's own code updates buffers from each batch.
+    has_indexes: Whether synthetic numbers with a fixed scale are 0 or 1, instead of between 0 and 2.
+    has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
+    context, sharing: Set only for batches whose examples have the same context. `context` names the features that
+        encode_context() reads, whose histories then have one row.
+    """
+
+    path: str
+    folder: str
+    arguments: str
+    layout: FeatureLayout
+    dim: int
+    labels: int
+    seed: int
+    never_empty: tuple[str, ...] = ()
+    has_own_statistics: bool = False
+    has_indexes: bool = False
+    has_loss: bool = False
+    averages_loss: bool = False
+    context: frozenset[str] = frozenset()
+    sharing: Sharing | None = None
+
+    @cached_property
+    def id_fields(self) -> tuple[FidField, ...]:
+        return tuple(field for field in self.layout.fields if field.longest is None)
+
+    @cached_property
+    def history_fields(self) -> tuple[FidField, ...]:
+        return tuple(field for field in self.layout.fields if field.longest is not None)
+
+    @cached_property
+    def weighted(self) -> tuple[str, ...]:
+        return tuple(field.name for field in self.history_fields if field.weighted)
+
+    @cached_property
+    def _input_names(self) -> list[str]:
+        """The history that each input tensor belongs to. The first three have none."""
+        pairs = (name for name in self.shapes.histories for _ in range(2))
+        return ["", "", "", *pairs, *self.weighted]
+
+    @cached_property
+    def shared_inputs(self) -> list[bool]:
+        """For each input tensor, whether it has one row for all examples."""
+        return [name in self.context for name in self._input_names]
+
+    def feature_arrays(self, arrays: Sequence[Any], name: str) -> list[Any]:
+        """Return views of the parts of the inputs that belong to one feature."""
+        if name in self.layout.dense_slices:
+            return [arrays[2][:, self.layout.dense_slices[name]]]
+        if name in (ids := self.shapes.ids):
+            begin = sum(self.shapes.dims[earlier] for earlier in ids[: ids.index(name)])
+            return [arrays[0][:, begin : begin + self.shapes.dims[name]]]
+        return [arrays[at] for at, owner in enumerate(self._input_names) if owner == name]
+
+    @cached_property
+    def has_mixed_dims(self) -> bool:
+        return any(self.shapes.dims[name] != self.shapes.dim for name in self.shapes.ids)
+
+    @cached_property
+    def shapes(self) -> ModuleShapes:
+        spans, vectors = self.layout.dense_slices, self.layout.vectors
+        dims = {f.name: self.layout.dim_of(f.table, self.dim) for f in self.layout.fields}
+        id_dims = {dims[field.name] for field in self.id_fields}
+        shapes = ModuleShapes(
+            dim=id_dims.pop() if len(id_dims) == 1 else self.dim,
+            ids=tuple(field.name for field in self.id_fields),
+            numbers=tuple(name for name in spans if name not in vectors),
+            histories={field.name: field.longest or 0 for field in self.history_fields},
+            vectors={name: spans[name].stop - spans[name].start for name in vectors},
+            labels=self.labels,
+        )
+        shapes.dims = dims
+        return shapes
+
+    def create_module(self) -> Any:
+        """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""
+        torch = import_torch()
+        # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
+        torch.backends.mha.set_fastpath_enabled(False)
+        with seeded_rng(self.seed), self.translate_errors("cannot be created"):
+            make = import_class(self.path, Path(self.folder))
+            if other := conflicting_source_path(self.path, Path(self.folder)):
+                raise self.make_error(
+                    f"conflicts with the already imported file {other}; rename one of the files"
+                )
+            module = make(self.shapes, **json.loads(self.arguments))
+            if not isinstance(module, torch.nn.Module):
+                raise self.make_error(
+                    f"returned a {type(module).__name__}; it must create a torch.nn.Module"
+                )
+            module.float().eval()
+            # This first call gives lazy layers their shapes.
+            with torch.no_grad():
+                self.logits(module, [*map(torch.from_numpy, self.synthetic_inputs(3, empty=()))])
+        return module
+
+    def inputs(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> ModuleInputs:
+        flat, linear, dense, *lists = tensors
+        spans, shapes = self.layout.dense_slices, self.shapes
+        end = 2 * len(shapes.histories)
+        lengths = dict(zip(shapes.histories, lists[1:end:2], strict=True))
+        x = ModuleInputs(
+            ids=None
+            if self.has_mixed_dims
+            else flat.view(flat.shape[0], len(shapes.ids), shapes.dim),
+            linear=linear,
+            numbers=dense[:, [spans[name].start for name in shapes.numbers]]
+            if shapes.vectors
+            else dense,
+            histories=dict(zip(shapes.histories, lists[:end:2], strict=True)),
+            lengths=lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
+            vectors={name: dense[:, spans[name]] for name in shapes.vectors},
+        )
+        x.flat = flat
+        x.shapes = shapes
+        x.is_synthetic = is_synthetic
+        x.weights = dict(zip(self.weighted, lists[end:], strict=True))
+        return x
+
+    def enable_gradients(self, tensors: Sequence[Any]) -> list[Any]:
+        """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
+        histories = tensors[3::2][: len(self.history_fields)]
+        return [tensor.requires_grad_() for tensor in (*tensors[:2], *histories)]
+
+    def call(
+        self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
+    ) -> tuple[Any, Any]:
+        """Run the module without checks, and return its logits and any extra output for its loss."""
+        contexts = []
+        if encodes_context(module):
+            rows = [tensor[:1] for tensor in tensors] if self.sharing else tensors
+            x = ContextInputs(self.inputs(rows, is_synthetic=is_synthetic))
+            contexts = [module.encode_context(x)]
+            if self.sharing:
+                if others := x.read - self.context:
+                    raise self.make_error(
+                        f"reads {min(others)} in only some encode_context() calls"
+                    )
+                contexts = self.sharing.repeat(contexts, tensors[0].shape[0])
+                tensors = max(self.sharing, Sharing.EXPAND).repeat(tensors, tensors[0].shape[0])
+        output = module(self.inputs(tensors, is_synthetic=is_synthetic), *contexts)
+        return output if isinstance(output, tuple) and len(output) == 2 else (output, None)
+
+    def logits(self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True) -> Any:
+        """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
+        return self.outputs(module, tensors, is_synthetic=is_synthetic)[0]
+
+    def outputs(
+        self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
+    ) -> tuple[Any, Any]:
+        """Return logits(), and the module's extra output."""
+        torch, size = import_torch(), len(tensors[0])
+        if size == 1:  # squeeze() would remove the batch dimension
+            tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
+        # The module may write into its inputs, which autograd forbids for a leaf.
+        tensors = [_as_non_leaf(tensor) if tensor.requires_grad else tensor for tensor in tensors]
+        with self.translate_errors("failed"):
+            found, extras = self.call(module, tensors, is_synthetic=is_synthetic)
+        n = len(tensors[0])
+        shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
+        wanted = [n] if self.labels == 1 else [n, self.labels]
+        if shape not in (wanted, [n, self.labels]):
+            raise self.make_error(
+                f"returned {shape} for {n} examples; return logits of shape {wanted}"
+            )
+        return found.reshape(n, self.labels)[:size].float(), extras
+
+    def synthetic_inputs(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
+        """Return random module inputs for n examples, as a flat list of arrays.
+
+        empty: The histories that are empty in the first example, by default all.
+        """
+        rng = np.random.default_rng(n)
+        dims, weights = self.shapes.dims, []
+        shapes = (
+            (n, sum(dims[name] for name in self.shapes.ids)),
+            (n,),
+            (n, self.layout.dense_width),
+        )
+        found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
+        for name in self.shapes.numbers:
+            if name not in self.layout.normalised:  # a count or a price cannot be negative
+                [values] = self.feature_arrays(found, name)
+                values[:] = values > 0 if self.has_indexes else 1 + np.tanh(values)
+        for name, longest in self.shapes.histories.items():
+            lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
+            lengths[0] = 0 if empty is None or name in empty else 1
+            mask = np.arange(longest)[:, None] < lengths[:, None, None]
+            found += [rng.standard_normal((n, longest, dims[name]), np.float32) * mask, lengths]
+            if name in self.weighted:
+                weights.append(rng.random((n, longest), np.float32) * mask[..., 0])
+        arrays = zip(found + weights, self.shared_inputs, strict=True)
+        return [array[-1:] if is_shared else array for array, is_shared in arrays]
+
+    @contextmanager
+    def translate_errors(self, what: str, advice: str = "") -> Iterator[None]:
+        """Re-raise any exception from the module's code as ModelOptionsError, with its file and line."""
+        try:
+            yield
+        except ModelOptionsError:
+            raise
+        except FeatureError as error:
+            raise self.make_error(error.reason) from error
+        except Exception as error:
+            problem = f"{what}{self.locate(error)}: {type(error).__name__}: {error}"
+            if self.has_mixed_dims and "NoneType" in problem:
+                advice = ". Table sizes differ, so use x.embeddings or x.flat instead of x.ids"
+            raise self.make_error(problem + advice) from error
+
+    def locate(self, error: BaseException) -> str:
+        """Return " at FILE:LINE" for the module's last line in a traceback, or "" if it has none."""
+        return self.locate_in(traceback.extract_tb(error.__traceback__))
+
+    def locate_in(self, frames: traceback.StackSummary) -> str:
+        """Return the result of locate() for a call stack."""
+        file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
+        lines = [frame.lineno for frame in frames if frame.filename.endswith(os.sep + file)]
+        return f" at {file}:{lines[-1]}" if lines else ""
+
+    def make_error(self, problem: str) -> ModelOptionsError:
+        return ModelOptionsError("torch", [f"{self.path} {problem}"])
+
+
+def _as_non_leaf(leaf: Any) -> Any:
+    """Return a tensor that passes its gradient to `leaf`, and may share its memory."""
+    return leaf.clone() if leaf.numel() < _LEAST_ALIASED else _alias_function().apply(leaf)
+
+
+@cache
+def _alias_function() -> Any:
+    base: Any = import_torch().autograd.Function
+
+    class Alias(base):  # type: ignore[misc]
+        forward = staticmethod(lambda _, tensor: tensor.detach())
+        backward = staticmethod(lambda _, gradient: gradient)
+
+    return Alias
+
+
+def uncompiled(module: Any) -> Any:
+    """Return the module that torch.compile() has wrapped, or else the module itself."""
+    return module._modules.get("_orig_mod", module)  # noqa: SLF001  # the prefix of its state_dict()
+
+
+def encodes_context(module: Any) -> bool:
+    """Return whether a module has encode_context(), and a forward() that takes its result."""
+    if not hasattr(module, "encode_context"):
+        return False
+    second = [*inspect.signature(uncompiled(module).forward).parameters.values()][1:2]
+    positional = (p for p in second if p.kind <= p.POSITIONAL_OR_KEYWORD)
+    return any(p.name == "context" or p.default is p.empty for p in positional)
+
+
+def persistent_buffers(module: Any) -> dict[str, Any]:
+    """Return a module's non-empty persistent buffers by name, such as batch norm statistics."""
+    saved = module.state_dict()
+    return {
+        name: buffer for name, buffer in module.named_buffers() if name in saved and buffer.numel()
+    }

@@ -1,0 +1,125 @@
+"""The job-file options of a PyTorch module, which model.models.pytorch.model runs."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from trilith.base.section import key, section
+from trilith.model.models.options import ModelOptions, dim_option, kind_option
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import Self
+
+    from trilith.model.features import FeatureLayout
+    from trilith.model.model import Model
+    from trilith.model.models.pytorch.module import ModuleSpec
+
+
+@section
+class PyTorchModel(ModelOptions):
+    """Your own PyTorch module, applied to the embeddings. Requires the `torch` extra."""
+
+    has_layers = True
+    has_heads = True
+    mixes_dims = True
+
+    module: str = key(
+        "Import path of the module's class, as MODULE:NAME. The Python file may be next to the job file.",
+        "my_ranker:Ranker",
+        pattern=r"^[\w.]+:[\w.]+$",
+    )
+    dim: int = dim_option()
+    arguments: dict[str, Any] | None = key(
+        "Keyword arguments passed to the module's class after the shapes argument.",
+        {"hidden": [64, 32]},
+        default=None,
+    )
+    device: str | None = key(
+        "PyTorch device to train on. If null, a GPU is used if one is available.",
+        "cpu",
+        min_length=1,
+        default=None,
+    )
+    threads: int | None = key(
+        "Number of PyTorch threads per worker. If null, it is chosen from the batch and model size, up "
+        "to the number of CPU cores.",
+        4,
+        ge=1,
+        le=1_024,
+        default=None,
+    )
+    served_by: Literal["onnx", "torch"] = key(
+        "Runtime used for inference. With `onnx`, a server uses PyTorch until the module has been "
+        "exported in the background, and then ONNX Runtime. `torch` never exports.",
+        "torch",
+        default="onnx",
+    )
+    kind: Literal["torch"] = kind_option()
+    folder: str = "."
+    seed: int = 0
+    raw_logits: bool | None = key(
+        "Whether the module's logits are used unchanged, without the base rate, the scaling of numeric labels, "
+        "the floor and stacking. null: true for a new model whose class has a `loss` method.",
+        True,
+        default=None,
+    )
+    stride: int = key(
+        "Trains on one in this many examples, for a retrieval loss that trains on every position of a history. "
+        "All examples still update the histories.",
+        10,
+        ge=1,
+        le=1_000,
+        default=1,
+    )
+
+    @property
+    def dependencies(self) -> tuple[str, ...]:
+        return (self.module,)
+
+    def with_job_settings(self, folder: Path, seed: int) -> Self:
+        return replace(self, folder=str(folder), seed=seed)
+
+    def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
+        from trilith.model.models.pytorch.loss import loss_arguments, warn_once
+        from trilith.model.models.pytorch.module import import_class
+
+        if stored or self.raw_logits is not None:
+            return self.raw_logits is not False
+        with suppress(Exception):  # building the model reports why the class cannot be imported
+            has_loss = loss_arguments(import_class(self.module, folder)) is not None
+            if has_loss and stored is not None:
+                advice = "Set model.raw_logits: false to confirm this, or rename the method"
+                warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")
+            return has_loss and stored is None
+        return False
+
+    def identity_settings(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
+
+    def module_spec(self, layout: FeatureLayout, heads: Sequence[str]) -> ModuleSpec:
+        """Return the settings that create the module, before its startup checks."""
+        from trilith.model.models.pytorch.module import ModuleSpec
+
+        arguments = json.dumps(self.arguments or {})
+        labels = max(len(heads), 1)
+        return ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+
+    def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+        from trilith.model.models.pytorch.loss import warn_once
+        from trilith.model.models.pytorch.model import ModuleModel, RunOptions
+
+        spec = self.module_spec(layout, heads)
+        options = RunOptions(self.device, self.threads, self.served_by)
+        model = ModuleModel(spec, options, has_heads=bool(heads))
+        is_undecided = model.has_own_loss and self.raw_logits is None
+        if is_undecided and not self.has_raw_logits(Path(self.folder), stored=None):
+            warn_once(
+                f"{self.module} is a function that creates a module with its own loss. Set model.raw_logits: true, "
+                "or false to add the base rate to its logits"
+            )
+        return model

@@ -1,0 +1,175 @@
+"""Give a PyTorch module the weights of each batch, without copying large layers (docs/design/pytorch.md)."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections import Counter
+from contextlib import nullcontext
+from functools import cache
+from types import FunctionType
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+from xxhash import xxh3_128_digest
+
+from trilith.base.allocator import keep_freed_memory
+from trilith.base.arrays import as_kernel_input
+from trilith.model.models.pytorch.module import import_torch, intercept_calls
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from trilith.base.arrays import F32
+
+# Copying fewer weights takes less time than guarding the module's operations.
+_LEAST_BORROWED = 1 << 19
+# The PyTorch functions that write into a tensor, or that expose its memory to other libraries.
+_WRITES = re.compile(
+    r".*[^_]_(\..*)?|numpy|data_ptr|.*storage|__(set|array|dlpack).*|__i(add|sub|mul|\w*div|mod|pow)__"
+)
+_may_write = cache(_WRITES.fullmatch)
+_WRITING_OPTIONS = ("out", "inplace", "max_norm")
+# A process creates several models from one job. They share their initial weights, by shape and digest.
+_initial_arrays: WeakValueDictionary[object, F32] = WeakValueDictionary()
+
+
+class ModuleWeights:
+    """The parameters of a module. On the CPU, a large module borrows its matrices from the loaded arrays.
+
+    Those arrays may be a shard's or replica's own memory, and PyTorch has no read-only tensors. So the
+    module's code must run within guard(), which copies a parameter before the first write to it.
+    """
+
+    def __init__(self, module: Any) -> None:
+        self._torch, self._module = import_torch(), module
+        self._parameters = self._find_parameters()
+        self.size = sum(parameter.numel() for parameter in self._parameters.values())
+        self._borrowed = self._find_borrowable() if self.size >= _LEAST_BORROWED else set()
+        # The parameter that borrowed each address.
+        self._borrowers: dict[int, str] = {}
+        self.initial: dict[str, F32] = {}
+        for name, parameter in self._parameters.items():
+            array = parameter.numpy(force=True)
+            array = np.ascontiguousarray(array) if name in self._borrowed else array.copy()
+            key = name, array.shape, xxh3_128_digest(array.data)
+            self.initial[name] = _initial_arrays.setdefault(key, array)
+        self.release()
+
+    def move_to(self, device: Any) -> None:
+        """Move the module to a torch.device. PyTorch may replace the parameters when it does."""
+        if device.type != "cpu":
+            self._module.to(device)
+            self._parameters, self._borrowed = self._find_parameters(), set()
+            if self._parameters.keys() != self.initial.keys():
+                raise ValueError("this device unties shared parameters; share their layer instead")
+
+    def load(self, arrays: Sequence[F32]) -> None:
+        """Set the parameters, in the order of `initial`. The arrays must not change until release()."""
+        self._set_parameters(zip(self._parameters, arrays, strict=True))
+
+    def is_trained(self, arrays: Sequence[F32]) -> bool:
+        """Return whether some trainable parameter differs from its initial value, or the module has none.
+
+        arrays: Begins with the parameters, in the order of `initial`.
+        """
+        values = dict(zip(self.initial, arrays, strict=False))
+        trainable = [
+            name for name, parameter in self._parameters.items() if parameter.requires_grad
+        ]
+        is_initial = all(np.array_equal(values[name], self.initial[name]) for name in trainable)
+        return not (trainable and is_initial)
+
+    def release(self) -> None:
+        """Drop the references to the loaded arrays."""
+        self._set_parameters((name, self.initial[name]) for name in self._borrowed)
+
+    def guard(self) -> Any:
+        """Return a context manager in which PyTorch's functions do not modify the loaded arrays."""
+        return intercept_calls(self._call_guarded) if self._borrowers else nullcontext()
+
+    def gradients(self, objective: Any, leaves: Sequence[Any]) -> tuple[list[F32], dict[str, F32]]:
+        """Differentiate a scalar by `leaves` and by the trained parameters. The caller may modify the results."""
+        if self._borrowed:
+            keep_freed_memory()  # otherwise each batch's gradients fault in new pages
+        autograd = self._torch.autograd
+        trained = {n: p for n, p in self._parameters.items() if p.requires_grad and p.numel()}
+        tensors = [*leaves, *trained.values()]
+        ends = [objective, *tensors]
+        if self._borrowers:  # given tensors, grad() would run backward hooks outside the guard
+            ends = [*map(autograd.graph.get_gradient_edge, ends)]
+        with self.guard():
+            gradients = autograd.grad(ends[:1], ends[1:], allow_unused=True)
+        arrays, seen = [], set()
+        for tensor, gradient in zip(tensors, gradients, strict=True):
+            dense = self._torch.zeros(tensor.shape) if gradient is None else gradient.to_dense()
+            dense = dense.contiguous().cpu()
+            if _address(dense) in seen:  # the terms of a sum share one gradient
+                dense = dense.clone()
+            seen.add(_address(dense))
+            arrays.append(np.atleast_1d(dense.numpy(force=True)))
+        return arrays[: len(leaves)], dict(zip(trained, arrays[len(leaves) :], strict=True))
+
+    def _set_parameters(self, arrays: Iterable[tuple[str, F32]]) -> None:
+        self._borrowers = {}
+        for name, array in arrays:
+            values = self._torch.from_numpy(as_kernel_input(array))
+            if name in self._borrowed:
+                self._parameters[name].data = values
+                self._borrowers[_address(values)] = name
+            else:
+                self._parameters[name].detach().copy_(values)
+
+    def _find_parameters(self) -> dict[str, Any]:
+        return dict(self._module.named_parameters("module"))
+
+    def _find_borrowable(self) -> set[str]:
+        """Return the names of the matrices, except those of which the module keeps a view."""
+        torch, layers = self._torch, [*self._module.modules()]
+        if any(map(has_compiled_code, layers)):
+            return set()  # the guard does not see its operations
+        kept = [value for layer in layers for value in vars(layer).values()]
+        kept += [item for value in kept if isinstance(value, dict) for item in value.values()]
+        kept += [item for value in kept if isinstance(value, list | tuple) for item in value]
+        users = Counter(map(_address, set(filter(torch.is_tensor, kept))))
+        matrices = {n: p for n, p in self._parameters.items() if p.ndim > 1 and p.numel()}
+        return {name for name, matrix in matrices.items() if users[_address(matrix)] == 1}
+
+    def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        options = map(kwargs.get, _WRITING_OPTIONS)
+        if _may_write(func.__name__) or any(o is not None and o is not False for o in options):
+            self._copy_borrowed([*args, *kwargs.values()])
+        return func(*args, **kwargs)
+
+    def _copy_borrowed(self, values: Iterable[Any]) -> None:
+        """Move any borrowed tensors among `values` to their parameters' own memory, which later loads also use."""
+        for value in values:
+            if isinstance(value, list | tuple):
+                self._copy_borrowed(value)
+            elif self._torch.is_tensor(value) and (name := self._borrowers.get(_address(value))):
+                parameter = self._parameters[name]
+                if name in self._borrowed:
+                    self._borrowed.remove(name)
+                    parameter.data = parameter.data.clone()
+                layout = value.shape, value.stride(), value.storage_offset()
+                value.data = parameter.data.view(value.dtype).as_strided(*layout)
+
+
+def has_compiled_code(layer: Any) -> bool:
+    """Return whether a layer, its class or its file has a result of torch.jit or torch.compile()."""
+    jit, scopes = import_torch().jit, (layer, type(layer), inspect.getmodule(type(layer)) or layer)
+    return any(
+        issubclass(type(value), jit.ScriptModule | jit.ScriptFunction)
+        or (type(value) is FunctionType and "get_compiler_config" in vars(value))
+        for scope in scopes
+        for value in (scope, *vars(scope).values())
+    )
+
+
+def _address(tensor: Any) -> int:
+    """Return the address of the memory that a tensor shares with its views, or 0 if it has none."""
+    try:
+        return int(tensor.untyped_storage().data_ptr())
+    except RuntimeError:  # a sparse tensor, for example
+        return 0
