@@ -182,15 +182,46 @@ class StackedRegression(SampleMerger):
             adopted[new, INPUT] = rows[int(weights[old, INPUT])]
             rows[old] = new
 
-        # A checkpoint does not list the linear inputs. All inputs of a removed label are linear, unless the limit on
-        # linear terms applies. If the size of the state contradicts this, the sums restart.
-        linear = tuple(at for at in range(inputs) if rows.get(INPUTS + at) not in without_term)
-        stored = replace(self, inputs=inputs, linear=linear, stumps=len(stumps), slopes=())
         adopted_state = np.zeros(self.state_width(0), np.float32)
-        if stored.state_width(0) == len(state):
-            fit = _RegressionFit(self, adopted, adopted_state)
-            fit.copy_state(_RegressionFit(stored, weights, state), rows)
+        stored = self._stored_fit(weights, state, inputs)
+        if stored is None:
+            return adopted, adopted_state
+
+        fit = _RegressionFit(self, adopted, adopted_state)
+        fit.copy_state(stored, rows)
+
+        # Inputs are strongly correlated, so the remaining terms must take over from those that are lost.
+        has_lost_terms = np.count_nonzero(adopted[:, WEIGHT]) < np.count_nonzero(weights[:, WEIGHT])
+        if has_lost_terms:
+            influence = adopted[INFLUENCE] or 1
+            adopted[:, WEIGHT] /= influence
+            fit.solve()
+            adopted[:, WEIGHT] *= influence
         return adopted, adopted_state
+
+    def _stored_fit(self, weights: F32, state: F32, inputs: int) -> _RegressionFit | None:
+        """Return a view of a stored regression, or None if its sums are missing or do not match its weights.
+
+        A checkpoint does not list the linear inputs. However, the terms that have sums belong, in order, to the
+        inputs that have weights.
+        """
+        sums = len(state) - _HEAD - (1 + INPUTS + inputs) * BUFFERED
+        if sums <= 0:
+            return None
+
+        terms = math.isqrt(sums)  # n terms have n * (n + 1) sums
+        stumps = len(weights) - INPUTS - inputs
+        moments = state[_HEAD : _HEAD + sums].reshape(1 + terms, terms)
+        has_sums = moments[:, 1 : terms - stumps].any(axis=0)
+        weighted = np.flatnonzero(weights[INPUTS : INPUTS + inputs, WEIGHT])
+        if len(weighted) != np.count_nonzero(has_sums):
+            return None
+
+        # The other terms have nothing to copy, so they get an index that no row has.
+        linear = np.full(terms - stumps - 1, len(weights))
+        linear[has_sums] = weighted
+        spec = replace(self, inputs=inputs, linear=tuple(linear.tolist()), stumps=stumps, slopes=())
+        return _RegressionFit(spec, weights, state)
 
 
 def examples_until_update(state: F32, link: Link) -> int:
@@ -259,7 +290,7 @@ class _RegressionFit:
     def copy_state(self, other: _RegressionFit, rows: Mapping[int, int]) -> None:
         """Copy the sums and buffered examples of another regression. `rows` maps its rows to those of this one."""
         own_terms = {row: term for term, row in enumerate(self._rows.tolist())}
-        old = [term for term, row in enumerate(other._rows.tolist()) if row in rows]
+        old = [term for term, row in enumerate(other._rows.tolist()) if rows.get(row) in own_terms]
         new = [own_terms[rows[row]] for row in other._rows[old].tolist()]
 
         self._state[:_HEAD] = other._state[:_HEAD]

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
-from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
-from trilith.ps.store.label_plan import label_advice, plan_labels
+from trilith.ps.store.dense_fit import REGRESSION, PartNames, can_adapt_dense
+from trilith.ps.store.label_plan import has_another_loss, label_advice, plan_labels
 from trilith.ps.store.migration import migrate_dense_description, migrate_table
 from trilith.ps.store.module_change import module_change
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection
 
     from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 
@@ -70,9 +70,7 @@ def find_incompatibilities(
             if f"{name}.{slot}" not in dropped
         ]
     names = PartNames(stored.features, job.features, without_changed)
-    outdated = dropped_regressions(
-        relabeled, {name: variable.parts for name, variable in job.dense.items()}
-    )
+    outdated = dropped_regressions(relabeled, job)
     change = module_change(stored, job, without_changed)
     found += change.problems()
     for name, move in change.moves.items():
@@ -108,17 +106,20 @@ def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> froz
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 
 
-def dropped_regressions(stored: ModelDescription, parts: Mapping[str, object]) -> set[str]:
-    """Return the stacked regressions and floors that are dropped, because they are off or their inputs changed.
+def dropped_regressions(stored: ModelDescription, job: ModelDescription) -> set[str]:
+    """Return the stacked regressions and floors that are off, or whose inputs changed with their label's loss."""
 
-    parts: The parts of each of the job's dense variables.
-    """
-    own = (
-        n
-        for n, variable in stored.dense.items()
-        if variable.optimizer in ("stacked_regression", "floor")
-    )
-    return {name for name in own if stored.dense[name].parts != parts.get(name)}
+    def is_dropped(name: str) -> bool:
+        if name not in job.dense:
+            return True
+        has_other_inputs = stored.dense[name].parts != job.dense[name].parts
+        return has_other_inputs and has_another_loss(name, stored, job)
+
+    return {
+        name
+        for name, variable in stored.dense.items()
+        if variable.optimizer in (REGRESSION, "floor") and is_dropped(name)
+    }
 
 
 def dropped_raw_id_slots(
@@ -146,6 +147,9 @@ def dropped_raw_id_slots(
 def _dense_differences(
     stored: DenseDescription, job: DenseDescription, names: PartNames
 ) -> list[str]:
+    if stored.optimizer == job.optimizer == REGRESSION:
+        return []
+
     fits, is_as_large = can_adapt_dense(stored, job, names), stored.shape == job.shape
     if is_as_large and not fits:
         return ["its stored weights were trained on none of the job's current inputs"]

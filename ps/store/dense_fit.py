@@ -5,12 +5,14 @@ part's weights and optimizer state move to its new position, and removed parts a
 
 Weights for a new embedding feature get the usual initialization, because they would learn slowly from zero.
 Weights for a new numeric feature start at zero, because its values may be large.
+
+A stacked regression keeps the terms of its remaining inputs, whether features or labels changed them.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
@@ -25,9 +27,11 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import DenseDelta
     from trilith.ps.dense.spec import DenseSpec, Parts
     from trilith.ps.features import Features
+    from trilith.ps.optimizers import StackedRegression
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import DenseDescription, ModelDescription
 
+REGRESSION = "stacked_regression"
 # This factor changes no prediction. Unlike zero, it lets gradients pass through a ReLU that follows.
 _NEARLY_ZERO = 1e-8
 
@@ -56,6 +60,20 @@ class PartNames:
         return f"{made}{tab}{self._names.get(feature, feature)}"
 
 
+class _RegressionMove(NamedTuple):
+    """A job's regression, with the stored index of each of its inputs, or None for a new one."""
+
+    regression: StackedRegression
+    stored_inputs: int
+    sources: list[int | None]
+
+    def apply(self, stored: DenseDelta) -> DenseDelta:
+        weights, state = self.regression.adopt(
+            stored.weights, stored.state, self.stored_inputs, self.sources
+        )
+        return replace(stored, weights=weights, state=state)
+
+
 class DenseFit:
     """A callable that adapts a checkpoint's dense variables to the given shards of a job.
 
@@ -74,10 +92,16 @@ class DenseFit:
         self._names = names
         self._seed = specs[0].seed if specs else 0
         self._fits: dict[str, tuple[DenseSpec, Move]] = {}
+        self._regressions: dict[str, _RegressionMove] = {}
         for spec in (variable for shard in specs for variable in shard.dense):
             if move := change.moves.get(spec.name):
                 self._fits[spec.name] = replace(spec, held=None), move
             before = None if spec.name in change.replaced else stored.dense.get(spec.name)
+            if before is not None and before.optimizer == spec.optimizer.name == REGRESSION:
+                if moved := _move_regression(before, spec, names):
+                    self._regressions[spec.name] = moved
+                continue
+
             axes = None if before is None else _axis_mappings(before, spec, names)
             if before is None or axes is None:
                 continue
@@ -89,7 +113,11 @@ class DenseFit:
     @property
     def changed_variables(self) -> frozenset[str]:
         """The names of the variables that need to be adapted."""
-        return frozenset(self._fits)
+        return frozenset({*self._fits, *self._regressions})
+
+    @property
+    def changes_regressions(self) -> bool:
+        return bool(self._regressions)
 
     @property
     def renamed_variables(self) -> frozenset[str]:
@@ -109,10 +137,14 @@ class DenseFit:
                 dense[name] = self._initial_value(spec, move)
             elif move.source in stored:
                 dense[name] = self(name, stored[move.source])
+        for name in self._regressions.keys() & stored.keys():
+            dense[name] = self(name, stored[name])
         return dense
 
     def __call__(self, name: str, stored: DenseDelta) -> DenseDelta:
         """Return a stored variable in the job's layout, or `stored` itself if nothing changed."""
+        if name in self._regressions:
+            return self._regressions[name].apply(stored)
         if name not in self._fits:
             return stored
         spec, move = self._fits[name]
@@ -162,7 +194,31 @@ class DenseFit:
 
 def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
     """Return whether a stored dense variable can be adapted to the job's current features."""
-    return _axis_mappings(stored, job, names) is not None
+    are_regressions = stored.optimizer == job.optimizer == REGRESSION
+    return are_regressions or _axis_mappings(stored, job, names) is not None
+
+
+def _move_regression(
+    stored: DenseDescription, job: DenseSpec, names: PartNames
+) -> _RegressionMove | None:
+    """Match the inputs of two regressions by name. Return None if the stored one fits as it is."""
+    inputs = _regression_inputs(stored.parts)
+    positions: dict[str | None, int] = {name: at for at, name in enumerate(inputs)}
+    sources = [positions.get(names.stored_name(name)) for name in _regression_inputs(job.parts)]
+
+    is_as_large = stored.shape == job.shape and stored.state_size == job.optimizer.state_width(
+        job.size
+    )
+    if is_as_large and sources == [*range(len(inputs))]:
+        return None
+    return _RegressionMove(cast("StackedRegression", job.optimizer), len(inputs), sources)
+
+
+def _regression_inputs(axes: Sequence[Parts | None]) -> list[str]:
+    """Return the names of a regression's inputs, whose rows lie between its fixed terms and its stumps."""
+    if not axes or axes[0] is None:
+        return []
+    return [name for name, _ in axes[0][1:-1]]
 
 
 def _axis_mappings(

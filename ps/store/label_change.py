@@ -8,6 +8,8 @@ from trilith.base.units import WarningMessage
 from trilith.ps.features import renamed_features
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.ps.features import FeatureDescription
     from trilith.ps.labels import LabelTarget
     from trilith.ps.store.description import ModelDescription
@@ -135,31 +137,41 @@ def renamed_inputs(stored: ModelDescription, job: ModelDescription) -> dict[str,
 
 
 def renamed_counts(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
-    """Map the statistics and pair counts whose names have changed with the labels to their stored names."""
+    """Map the statistics and pair counts of renamed labels and features to their stored names."""
     stored_names = {feature.name for feature in stored.features or ()}
     counts = [entry for entry in job.features or () if entry.kind in COUNT_KINDS]
+    features = renamed_features(stored.features or (), job.features or ())
+    # A label's name may start with that of another, so the longest is tried first.
+    labels = sorted(kept_labels(stored, job).items(), key=lambda pair: -len(pair[0]))
 
     renamed = {}
-    for label, stored_label in kept_labels(stored, job).items():
-        for feature in counts:
-            prefix = _name_prefix(feature, label, job)
-            measure = feature.name.removeprefix(prefix)
+    for count in counts:
+        ending = count.name.removeprefix(_key_prefix(count, {}))
+        for label, stored_label in labels:
+            prefix = _label_prefix(count, label, job)
+            measure = ending.removeprefix(prefix)
             # A mean is named after a column, which may have the name of a label.
-            counts_label = feature.name.startswith(prefix) and not measure.startswith("mean ")
+            if ending.startswith(prefix) and not measure.startswith("mean "):
+                ending = _label_prefix(count, stored_label, stored) + measure
+                break
 
-            stored_name = _name_prefix(feature, stored_label, stored) + measure
-            if counts_label and stored_name in stored_names and stored_name != feature.name:
-                renamed[feature.name] = stored_name
+        stored_name = _key_prefix(count, features) + ending
+        if stored_name in stored_names and stored_name != count.name:
+            renamed[count.name] = stored_name
     return renamed
 
 
-def _name_prefix(feature: FeatureDescription, label: str, model: ModelDescription) -> str:
-    """Return the words before the measure in a name such as "user & item click rate 1h"."""
-    *ids, last = dict(feature.settings).get("ids", "").split(", ")
+def _key_prefix(count: FeatureDescription, renamed: Mapping[str, str]) -> str:
+    """Return the words before the label in a name such as "user & item click rate 1h", with features renamed."""
+    members = dict(count.settings).get("ids", "").split(", ")
+    *ids, last = (renamed.get(member, member) for member in members)
     key = " > ".join(ids) if ids and last == "after" else " & ".join([*ids, last])
+    return f"{key} "
 
-    omits_label = feature.kind == _PAIR_COUNT and not model.has_several_labels
-    return f"{key} " if omits_label else f"{key} {label} "
+
+def _label_prefix(count: FeatureDescription, label: str, model: ModelDescription) -> str:
+    omits_label = count.kind == _PAIR_COUNT and not model.has_several_labels
+    return "" if omits_label else f"{label} "
 
 
 def _identities(model: ModelDescription) -> dict[str, _Identity]:

@@ -9,14 +9,12 @@ import numpy as np
 
 from trilith.ps.labels import STATISTICS_PER_LABEL
 from trilith.ps.optimizers.initial_state import initial_state
-from trilith.ps.optimizers.stacking import StackedRegression
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.ps.block.block import DenseDelta, TableDelta
-    from trilith.ps.dense.spec import Parts
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.label_plan import LabelPlan, Sources
 
@@ -73,14 +71,6 @@ class LabelFit:
             weights = _move_statistics(value.weights, self.plan.sources, spec.shape)
             return replace(value, weights=weights)
 
-        if isinstance(spec.optimizer, StackedRegression) and stored.parts != spec.parts:
-            positions = {term: at for at, term in enumerate(_regression_inputs(stored.parts))}
-            sources = [positions.get(term) for term in _regression_inputs(spec.parts)]
-            weights, state = spec.optimizer.adopt(
-                value.weights, value.state, len(positions), sources
-            )
-            return replace(value, weights=weights, state=state)
-
         if spec.optimizer.name != stored.optimizer:
             [state] = initial_state(spec.optimizer, value.weights.reshape(1, -1), are_trained=True)
             return replace(value, state=state)
@@ -90,12 +80,6 @@ class LabelFit:
 def _copy_columns(stored: F32, out: F32, sources: Sources) -> None:
     kept = {column: source for column, source in enumerate(sources) if source is not None}
     out[:, [*kept]] = stored[:, [*kept.values()]]
-
-
-def _regression_inputs(axes: Sequence[Parts | None]) -> list[str]:
-    """Return the names of a regression's inputs, whose rows lie between its fixed terms and its stumps."""
-    rows = axes[0] or ()
-    return [name for name, _ in rows[1:-1]]
 
 
 def _move_statistics(stored: F32, sources: Sources, shape: tuple[int, ...]) -> F32:

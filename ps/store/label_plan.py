@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 # The stored index of each of the job's labels, columns or inputs, or None for a new one.
 Sources = tuple[int | None, ...]
 
-REGRESSION = "stacked_regression"
 # This optimizer supports only one label, and has a dense variable of its own.
 _KALMAN = "kalman"
 _KALMAN_GAINS = "gains"
@@ -50,9 +49,13 @@ class _OwnedVariable(NamedTuple):
         return self.template.format(label) if model.has_several_labels else self.single
 
 
-_STAGE_VARIABLES = tuple(
-    _OwnedVariable(stage, stage + ":{}")
-    for stage in ("stacking", "platt_scaling", "floor", "labels.extremes")
+_STACKING = _OwnedVariable("stacking", "stacking:{}")
+_STAGE_VARIABLES = (
+    _STACKING,
+    *(
+        _OwnedVariable(stage, stage + ":{}")
+        for stage in ("platt_scaling", "floor", "labels.extremes")
+    ),
 )
 _GATE = _OwnedVariable(None, "{}.gate")
 _DEEPFM_VARIABLES = (
@@ -105,12 +108,15 @@ def plan_labels(
     sources = label_sources(stored, job)
     if sources is None or not (stored.label_targets and job.label_targets):
         return LabelPlan(stored)
+
+    renamed = _new_input_names(stored, job)
     if stored.labels == job.labels and sources == tuple(range(len(sources))):
-        return LabelPlan(stored)
+        # Counts are also named after their features, which may have been renamed.
+        dense = {name: _with_renamed_inputs(old, renamed) for name, old in stored.dense.items()}
+        return LabelPlan(replace(stored, dense=dense))
 
     statistics = statistics_variable(job.targets_by_label)
     new_names = _new_variable_names(stored, job)
-    renamed = _new_input_names(stored, job)
 
     dense = {}
     variables = {}
@@ -122,7 +128,7 @@ def plan_labels(
         variable = _with_renamed_inputs(stored_variable, renamed)
         if name == statistics and source in new_names:
             dense[name] = replace(variable, shape=_statistics_shape(job))
-        elif name != source or variable.optimizer == REGRESSION:
+        elif name != source:
             dense[name] = _converted_variable(variable, job.dense.get(name))
         else:
             dense[name] = variable
@@ -170,6 +176,14 @@ def label_advice(stored: ModelDescription, job: ModelDescription) -> list[str]:
     return advice
 
 
+def has_another_loss(regression: str, stored: ModelDescription, job: ModelDescription) -> bool:
+    """Return whether the label of one of the job's stacked regressions was trained with another loss."""
+    changes = redefined_labels(stored, job).items()
+    return any(
+        "loss" in keys and _STACKING.name_in(job, label) == regression for label, keys in changes
+    )
+
+
 def _rescaled_labels(stored: ModelDescription, job: ModelDescription) -> list[str]:
     """Return the labels whose stored statistics no longer apply."""
     if not stored.label_targets or statistics_variable(stored.targets_by_label) not in stored.dense:
@@ -204,7 +218,7 @@ def _new_variable_names(stored: ModelDescription, job: ModelDescription) -> dict
 
 
 def _new_input_names(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
-    """Map the stored inputs that are named after a label to their names in the job."""
+    """Map the stored inputs that are named after a label or a feature to their names in the job."""
     names = {old: new for new, old in renamed_counts(stored, job).items()}
     for label, stored_label in kept_labels(stored, job).items():
         names[_scorer_logit(stored, stored_label)] = _scorer_logit(job, label)
@@ -237,11 +251,9 @@ def _with_renamed_inputs(
 
 
 def _converted_variable(stored: DenseDescription, job: DenseDescription | None) -> DenseDescription:
-    """Describe a moved variable. A regression gets the job's inputs, and any other gets the job's optimizer."""
+    """Describe a moved variable, which gets the job's optimizer."""
     if job is None:
         return stored
-    if stored.optimizer == REGRESSION:
-        return job
     return replace(stored, optimizer=job.optimizer, state_size=job.state_size)
 
 

@@ -211,15 +211,14 @@ def build_reset_filter(
 
     plan = plan_labels(stored, job, reset)
     labels = _label_fit(plan, specs)
-    parts = {name: variable.parts for name, variable in job.dense.items()}
-    dropped |= dropped_regressions(plan.result, parts)
+    dropped |= dropped_regressions(plan.result, job)
 
     change = module_change(stored, describe_model(specs[:1]), reset)
     fit = DenseFit(plan.result, specs, names, change)
     before = _sliced_variables(stored)
     now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
     moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
-    needs_all_variables = change.moves or change.replaced or labels
+    needs_all_variables = change.moves or change.replaced or labels or fit.changes_regressions
     reslices = bool((len(manifest.shards) > 1 and moved) or needs_all_variables)
     widths = {
         name: new.width

@@ -15,10 +15,10 @@ from trilith.ps.features import feature_differences, prefix_feature_names
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.compatibility import dropped_regressions, expand_reset_names
-from trilith.ps.store.dense_fit import PartNames, can_adapt_dense
+from trilith.ps.store.dense_fit import REGRESSION, PartNames, can_adapt_dense
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.label_change import COUNT_KINDS, describe_label_changes, renamed_inputs
-from trilith.ps.store.label_plan import REGRESSION, plan_labels
+from trilith.ps.store.label_change import describe_label_changes, renamed_inputs
+from trilith.ps.store.label_plan import plan_labels
 from trilith.ps.store.migration import migrate_dense_description
 from trilith.ps.store.module_change import module_change
 from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter
@@ -177,15 +177,16 @@ def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> 
     before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
         return False
-    parts = {name: variable.parts for name, variable in job.dense.items()}
-    dropped = dropped_regressions(stored, parts) - {"floor"}
-    return before.slots.keys() <= now.slots.keys() and not dropped
+    return not dropped_regressions(stored, job) - {"floor"}
 
 
-def _removed_counts(stored: ModelDescription, job: ModelDescription) -> set[str]:
-    """Return the statistics and pair counts that only the stored model has, such as those of a removed label."""
-    counts = {feature.name for feature in stored.features or () if feature.kind in COUNT_KINDS}
-    return counts - {feature.name for feature in job.features or ()}
+def _removed_features(stored: ModelDescription, job: ModelDescription) -> set[str]:
+    """Return the features and counts that only the stored model has, unless another feature takes their slot."""
+    names = {feature.name for feature in job.features or ()}
+    slots = {feature.slot for feature in job.features or ()} - {None}
+    return {
+        old.name for old in stored.features or () if old.name not in names and old.slot not in slots
+    }
 
 
 class TransferFilter(ResetFilter):
@@ -208,15 +209,18 @@ class TransferFilter(ResetFilter):
         self._excluded_tables = state.difference(filter_name_tables(state))
         job = describe_model(specs)
 
-        plan = plan_labels(manifest.description, job, reset)
-        resets_only_counts = _removed_counts(manifest.description, job).issuperset(reset)
-        if resets_only_counts and _can_keep_stacked_model(plan.result, job):
-            self._excluded_tables -= {PAIRS}
-
+        stored = plan_labels(manifest.description, job, reset).result
         dropped = set(reset)
         if PAIRS in self._excluded_tables:
-            moves = plan.variables.items()
-            dropped |= {name for name, moved in moves if moved.stored.optimizer == REGRESSION}
+            only_removes = dropped <= _removed_features(stored, job)
+            if only_removes and _can_keep_stacked_model(stored, job):
+                self._excluded_tables -= {PAIRS}
+                unused = stored.tables[PAIRS].slots.keys() - job.tables[PAIRS].slots.keys()
+                dropped |= {f"{PAIRS}.{slot}" for slot in unused}
+            else:
+                dropped |= {
+                    name for name, old in stored.dense.items() if old.optimizer == REGRESSION
+                }
         self._reset_filter = build_reset_filter(manifest, specs, dropped)
 
         renewed = transfer_differences(manifest.description, job, reset).new_state

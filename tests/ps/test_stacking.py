@@ -9,7 +9,7 @@ import pytest
 from trilith.base.errors import ShapeError
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
-from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
+from trilith.ps.optimizers.kernels.stacking import INPUTS, WEIGHT, add_terms_holding_gil
 from trilith.ps.optimizers.stacking import (
     BUFFERED,
     StackedRegression,
@@ -214,3 +214,21 @@ def test_a_regression_that_diverged_in_an_earlier_release_recovers():
     weights, state = variable = merged(SPEC, samples[:, :20_480])
     weights[2, 0], state[5] = 3e9, 1e12
     assert excess_loss(merged(SPEC, samples[:, 20_480:], variable)[0]) < 0.3
+
+
+def test_a_remaining_input_takes_over_from_its_removed_duplicate():
+    random = np.random.default_rng(0)
+    signal, noise = random.normal(size=(2, 1_792)).astype(np.float32)
+    labels = (random.logistic(size=len(signal)) < signal).astype(np.float32)
+    zeros = np.zeros_like(signal)
+
+    # One removed input has no linear term, and another has a term without sums.
+    values = np.column_stack([noise, zeros, signal, signal])
+    stored = StackedRegression(4, (1, 2, 3), 16, is_eager=True)
+    weights = np.zeros(stored.shape, np.float32)
+    state = np.zeros(stored.state_width(0), np.float32)
+    stored.merge(weights, state, pack_examples(values, np.arange(4), zeros, labels, None))
+    assert weights[INPUTS + 3, WEIGHT] < 0.7
+
+    adopted, _ = StackedRegression(1, (0,), 16, is_eager=True).adopt(weights, state, 4, [3])
+    assert adopted[INPUTS, WEIGHT] == pytest.approx(1, abs=0.15)

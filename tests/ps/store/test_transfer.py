@@ -241,12 +241,15 @@ def test_only_legacy_quantile_variables_are_migrated_to_sketches():
         assert migrate_dense_description(name, variable) is variable
 
 
-def test_a_stacked_regression_is_dropped_only_if_its_inputs_change():
+def test_a_stacked_regression_is_dropped_only_if_it_is_off():
     regression = replace(LAYER, optimizer="stacked_regression")
     stored = modified_model(dense={"stack": regression, "floor": replace(LAYER, optimizer="floor")})
     assert find_incompatibilities(stored, STORED) == []
-    assert dropped_regressions(stored, {"stack": LAYER.parts}) == {"floor"}
-    assert dropped_regressions(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
+    assert dropped_regressions(stored, STORED) == {"stack", "floor"}
+
+    other_inputs = modified_model(dense={"stack": replace(regression, parts=(), state_size=1)})
+    assert find_incompatibilities(stored, other_inputs) == []
+    assert dropped_regressions(stored, other_inputs) == {"floor"}
 
 
 def test_all_missing_tables_and_variables_are_reported_unless_reset():
