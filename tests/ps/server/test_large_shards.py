@@ -1,11 +1,13 @@
 """Restores and rollbacks work in bounded pieces, and never hold a shard twice."""
 
 import weakref
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from tests.conditions import until
 from tests.more import extra_cases
 from tests.ps.server.servers import push, wait_for_catch_up
 from tests.ps.server.test_shard_rollback import roll_back, train_leader
@@ -131,7 +133,15 @@ def test_old_shard_is_freed_before_its_replacement_loads(world, monkeypatch, how
     old = server._held_shard.call_under_lock(
         lambda shard: weakref.ref(shard.table(SPEC.tables[0].name))
     )
-    monkeypatch.setattr(Shard, "load", lambda *a, **k: (freed.add(old() is None), load(*a, **k)))
+
+    def load_after_the_release(*args, **kwargs):
+        # A status call on another thread holds the old shard until it returns.
+        with suppress(AssertionError):
+            until(lambda: old() is None, "the release of the old shard")
+        freed.add(old() is None)
+        load(*args, **kwargs)
+
+    monkeypatch.setattr(Shard, "load", load_after_the_release)
     if how == "restore":
         server.restore(1, SPEC, 1, world.newest)
     else:
