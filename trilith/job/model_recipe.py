@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.job.data_sample import DataSample
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.features import Features
     from trilith.worker.learning.grain import Grain
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.batching import BatchSizeGrowth
@@ -93,6 +94,7 @@ class ModelRecipe(Struct, frozen=True):
     is_grouped: Whether times recur, and the whole log is grouped by a column, so that its last records may not be new.
     item: The feature that identifies a request's candidates. It is stored for loaded models, whose definition lacks
         serve.impressions.item.
+    generations: The features that were added to a trained bandit (model.bandit.generations).
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
@@ -129,6 +131,7 @@ class ModelRecipe(Struct, frozen=True):
     scales_batches: bool = False
     checks_towers: bool = False
     rounds_fractions: bool = False
+    generations: dict[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +169,7 @@ class RecipeInputs:
     base: ModelRecipe | None
     is_loaded: bool  # True if the model is only loaded for use, as by `trilith score`
     is_new: bool  # False if the job resumes or loads its own model
+    stored_features: Features | None = None  # those of the checkpoint that has the recipe `stored`
 
     @property
     def version(self) -> int:

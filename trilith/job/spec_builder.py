@@ -149,6 +149,7 @@ class JobSpecBuilder:
             base=None if base is None else stored_recipe(base, job),
             is_loaded=learned is not None and learned.is_loaded,
             is_new=learned is None or learned.is_other,
+            stored_features=None if own is None else own.features,
         )
         stored = described.features if (described := own or base) else None
         slots = assign_slots(job.settings.features, stored)

@@ -13,6 +13,7 @@ from trilith.job.model_recipe import LEGACY_VERSION, NO_FLOOR, Decision, ModelRe
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.schema.compatibility import has_traits
 from trilith.job.tasks import task_of
+from trilith.model.bandit.settings import BanditSettings
 from trilith.model.features.statistic import VIEW
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -226,6 +227,8 @@ class Defaults:
         model = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
         )
+        if self.recipe.generations and isinstance(model, BanditSettings):
+            model = replace(model, generations=self.recipe.generations)
         general = ModelFactory(model, layout, self.loss.heads, spec if task.has_stages else None)
         return task.model_factory(general, spec)
 

@@ -20,6 +20,8 @@ from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
 from trilith.job.schema.event_source import FilesSource
+from trilith.model.bandit.generations import assign_generations
+from trilith.model.features import describe_features
 from trilith.model.features.rows import InputRows
 from trilith.model.labeling.labels import FROM_ONE, STANDARD, USUAL_ENCODING, infer_label_encoding
 from trilith.model.loss import LOSSES
@@ -82,8 +84,16 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
         fast_layers=defaults.has_fast_layers(stored),
         item=item,
         rounds_fractions=rounds,
+        generations=_bandit_generations(given, features),
     )
     return recipe, features
+
+
+def _bandit_generations(given: RecipeInputs, features: FeatureSpec) -> dict[str, int] | None:
+    if given.job.settings.bandit is None or given.stored is None or given.stored_features is None:
+        return None
+    known = given.stored.generations or {}
+    return assign_generations(given.stored_features, describe_features(features), known) or None
 
 
 def _item_feature(given: RecipeInputs, features: FeatureSpec) -> str | None:

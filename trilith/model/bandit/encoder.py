@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import math
 from statistics import NormalDist
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
+from trilith.model.bandit.generations import count_peers
 from trilith.model.bandit.kernels.signs import add_projections
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 
@@ -30,6 +31,22 @@ _MOST_ATTRIBUTES = 8
 _MASK, _MISSING = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
 
 
+class _Projection(NamedTuple):
+    """The random projection of one generation of context features. `directions` are those of its numbers."""
+
+    ids: list[str]
+    directions: F32
+    scale: np.float32
+
+    def apply(self, batch: Batch, numbers: F32) -> F32:
+        found: F32 = numbers @ self.directions
+        if self.ids:
+            fids = np.concatenate([batch.columns[name].fids for name in self.ids])
+            add_projections(fids, concatenated_offsets(batch, self.ids), _MASK, _MISSING, found)
+        found *= self.scale
+        return found
+
+
 class Encoder:
     """Maps a context to [1 | random projections | random Fourier features] (Rahimi and Recht 2007).
 
@@ -45,13 +62,10 @@ class Encoder:
         sizes = [1, self._fourier_start - 1, size - self._fourier_start]
         self.edges: I64 = np.cumsum([0, *sizes])
         self.parts: I64 = np.repeat(np.arange(3), sizes)
-        self._ids = [
-            field.name for field in layout.fields if roles[field.name] in ("context", "history")
-        ]
+        ids = [field.name for field in layout.fields if roles[field.name] in ("context", "history")]
         numeric = [name for name in layout.dense_slices if roles.get(name) == "context"]
-        self._projection = _random_directions(layout, options, numeric, size)
-        features = len(self._ids) + len(numeric)
-        self._scale = np.float32(1 / math.sqrt(features or 1))
+        self._projections = _context_projections(layout, options, ids, numeric)
+        features = len(ids) + len(numeric)
         norms = np.sqrt(np.array([1, 1, 2] if features else [1, 0, 0]) / sizes)
         self._norms = norms[self.parts].astype(np.float32)
         self._phases = (2 * np.pi * np.array(_hashed_uniforms("", sizes[2]))).astype(np.float32)
@@ -76,11 +90,9 @@ class Encoder:
 
     def context_vectors(self, batch: Batch, numbers: F32) -> F32:
         """Return the context vectors (float32[n, size]) of a batch with the given numeric inputs."""
-        found: F32 = numbers @ self._projection
-        if self._ids:
-            fids = np.concatenate([batch.columns[name].fids for name in self._ids])
-            add_projections(fids, concatenated_offsets(batch, self._ids), _MASK, _MISSING, found)
-        found *= self._scale
+        found = self._projections[0].apply(batch, numbers)
+        for later in self._projections[1:]:
+            found += later.apply(batch, numbers)
         found[:, 0] = 1
         found[:, self._fourier_start :] = np.cos(found[:, self._fourier_start :] + self._phases)
         found *= self._norms
@@ -100,6 +112,23 @@ def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I
         return np.arange((len(names) + more) * batch.size + 1)
     rest = np.ones(more * batch.size, np.int64)
     return np.cumsum(np.concatenate([[0], *(column.lengths for column in columns), rest]))
+
+
+def _context_projections(
+    layout: FeatureLayout, options: BanditSettings, ids: Sequence[str], numeric: Sequence[str]
+) -> list[_Projection]:
+    """Return a projection for each generation of the context features, or an empty one if there are none."""
+    names = [*ids, *numeric]
+    generations = [options.generations.get(name, 0) for name in names]
+    peers = dict(zip(names, count_peers(generations), strict=True))
+
+    projections = []
+    for count in sorted(set(peers.values())) or [1]:
+        own_ids = [name for name in ids if peers[name] == count]
+        own_numbers = [name for name in numeric if peers[name] == count]
+        directions = _random_directions(layout, options, own_numbers, options.context_size)
+        projections.append(_Projection(own_ids, directions, np.float32(1 / math.sqrt(count))))
+    return projections
 
 
 def _random_directions(

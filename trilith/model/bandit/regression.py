@@ -6,13 +6,13 @@ rate 1. A batch is filtered one example at a time inside the worker, so the numb
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.model.bandit.encoder import Encoder, concatenated_offsets
 from trilith.model.bandit.features import HEADS
+from trilith.model.bandit.generations import count_peers
 from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, predict, train_examples
 from trilith.model.bandit.solved_heads import SolvedHeadCache
 from trilith.model.batch import Gradients
@@ -94,17 +94,20 @@ class BayesianRegression:
         self._numeric = np.array([*numeric], np.int64)
         self._names = ["", *(layout.numbers[at] for at in numeric)]
         term_roles = [*(roles[field.name] for field in self._ids), "bias", *numeric.values()]
-        counts = Counter(term_roles)
-        self._variances = np.array(
-            [_VARIANCES[role] / counts[role] for role in term_roles], np.float32
+        generations = _term_generations(layout, options)
+        terms = [*(field.name for field in self._ids), *self._names]
+        self._variances = _weight_variances(
+            term_roles, [generations.get(name, 0) for name in terms]
         )
         self._own_mask = np.array(
             [role not in ("bias", "offset", "context") for role in term_roles], np.float32
         )
-        heads = len(self._head_fields) + len(self._encoder.attributes)
-        self._head_variances = np.array([_OF_HEADS] * (heads + 1), np.float32) / max(heads, 1)
-        self._head_variances[len(self._head_fields)] = _OF_SHARED_HEAD
-        self._own_head_mask = (np.arange(heads + 1) != len(self._head_fields)).astype(np.float32)
+        heads = [*(field.name for field in self._head_fields), *self._encoder.attributes]
+        peers = np.array(count_peers([generations.get(name, 0) for name in heads]), np.float32)
+        own_variances = np.array(_OF_HEADS, np.float32) / peers[:, None]
+        shared_at = len(self._head_fields)
+        self._head_variances = np.insert(own_variances, shared_at, _OF_SHARED_HEAD, axis=0)
+        self._own_head_mask = (np.arange(len(heads) + 1) != shared_at).astype(np.float32)
         self._cache = SolvedHeadCache(options.context_size)
         self._pending: SavedForward[tuple[_KernelArguments, I64]] = SavedForward()
         self._predicted = np.empty((3, 0))
@@ -218,6 +221,23 @@ class BayesianRegression:
             gains=np.empty((most, priors.shape[1]), np.float32),
         )
         return found, slots
+
+
+def _term_generations(layout: FeatureLayout, options: BanditSettings) -> dict[str, int]:
+    """Return the generations of the added features, and of each number in a numeric feature or vector."""
+    generations = dict(options.generations)
+    for name, span in layout.dense_slices.items():
+        generations |= dict.fromkeys(layout.numbers[span], options.generations.get(name, 0))
+    return generations
+
+
+def _weight_variances(roles: Sequence[str], generations: Sequence[int]) -> F32:
+    """Return each term's share of the initial prior variance of its role."""
+    variances = np.empty(len(roles), np.float32)
+    for role, variance in _VARIANCES.items():
+        terms = [at for at, own in enumerate(roles) if own == role]
+        variances[terms] = variance / np.array(count_peers([generations[at] for at in terms]))
+    return variances
 
 
 def _dense_shape(names: Sequence[str], width: int) -> DenseShape:

@@ -41,6 +41,8 @@ class BanditSettings(ModelOptions):
     # The role of each feature and the column of each numeric one, by name.
     roles: Mapping[str, Role] = field(default_factory=dict)
     columns: Mapping[str, str] = field(default_factory=dict)
+    # The features that were added to the trained model (model.bandit.generations).
+    generations: Mapping[str, int] = field(default_factory=dict)
     # Whether each positive example corrects an earlier negative one.
     has_fake_negatives: bool = False
 
