@@ -64,7 +64,7 @@ class ModelDescription:
     features: The model's features in order, then removed ones. None in stores that predate this field.
     recipe: The model recipe (job.model_recipe) as JSON. None in stores that predate this field.
     trace: The operations of a PyTorch module. revision: The number of edits to its code that moved weights.
-    definition: The job keys that define the model (job.recipe.definition), as compressed JSON. Empty in stores
+    definition: The job keys and code that define the model (job.recipe.provenance). Empty in stores
         that predate this field.
     labels: The names of the predicted labels, in output order. None if they are unknown.
     label_targets: The quantity that each of those labels predicts. Empty if only their names are known.

@@ -56,7 +56,8 @@ class ModuleChange(NamedTuple):
         there may be moves, which fill in the buffers that an earlier release did not store.
     difference: Why the logits differ with random weights, or "" if they are equal.
     untrained: The parameters that start from initial values and affect predictions, also those of an added label.
-    has_other_layers: Whether layers were added, removed or replaced, other than for features or labels.
+    unweighted: The added features that affect the logits at once, as in a sum over all embeddings.
+    has_other_layers: Whether layers were added or removed, other than for features or labels.
     is_approximate: Whether the module declares `approximate_changes`.
     unfit: The reason for each variable whose stored values cannot be used, so that it needs a reset.
     moves: The job's variables that differ from the stored ones.
@@ -68,6 +69,7 @@ class ModuleChange(NamedTuple):
     is_changed: bool = False
     difference: str = ""
     untrained: tuple[str, ...] = ()
+    unweighted: tuple[str, ...] = ()
     has_other_layers: bool = False
     is_approximate: bool = False
     unfit: Mapping[str, str] = {}

@@ -13,6 +13,7 @@ from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
 from tests.e2e.test_recipe import LOOP
 from trilith.job.errors import JobFileError
 from trilith.model.features.pair_counts import PairCounts
+from trilith.ps.store.resume import ResumeSpec
 
 pytestmark = pytest.mark.system
 
@@ -78,7 +79,8 @@ def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):
     before = mean_error(job)
     assert admin("reshard", "--shards", 3, "--yes", "--target", tmp_path / "store").exit_code == 0
     assert mean_error(job) == before < 0.2
-    train(job := paired_job(tmp_path, [*LOG, {**LOG[-1], "user": 99}], pairs="off"))
+    job = paired_job(tmp_path, [*LOG, {**LOG[-1], "user": 99}], pairs="off")
+    train(job, resume_from=ResumeSpec(accepts_change=True))
     assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
 
 

@@ -100,7 +100,8 @@ def test_a_store_keeps_its_model_when_the_job_becomes_a_closed_loop(tmp_path):
     train(job_in(tmp_path))
     offline = description_in(tmp_path / "store")
     serve_a_request(job_in(tmp_path, **LOOP))
-    assert replace(description_in(tmp_path / "store"), recipe=offline.recipe) == offline
+    online = description_in(tmp_path / "store")
+    assert replace(online, recipe=offline.recipe, definition=offline.definition) == offline
     before, after = json.loads(offline.recipe), recipe_in(tmp_path / "store")
     # The loop's request IDs replace the slates that were inferred from the file.
     assert before.pop("inferred_slates")["value"]["column"] == "user"

@@ -26,6 +26,7 @@ from trilith.model.stages.stage import InputStage, OutputStage
 from trilith.model.stages.tiers import BASE, base_model_number
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.requests import row_wise_request
 
@@ -167,7 +168,8 @@ def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
     assert "user age" in predictor.spec.layout.numbers
     even, odd = predictor.predict(query(predictor, {}, [{"user": 4}, {"user": 5}])).heads["odd"]
     assert odd > even + 0.3
-    train(job_in(tmp_path, LONGER, shards, **keys | {"statistics": None}))
+    plain = job_in(tmp_path, LONGER, shards, **keys | {"statistics": None})
+    train(plain, resume_from=ResumeSpec(accepts_change=True))
     assert "stacking:odd" not in variables(job)
 
 

@@ -131,8 +131,10 @@ def test_reordered_and_renamed_features_keep_their_stored_slots(store: Path) -> 
     new = {"name": "segment", "kind": "categorical", "column": "user_segment"}
     uid = {**USER, "name": "uid", "slot": 1}
     both = {**BOTH, "of": ["uid", "price"]}
-    fitted = check_plan(plan_of(store, [new, both, CENTS, PRICE, AGE, uid]), ResumeSpec())
-    assert fitted.changes == (
+    consent = ResumeSpec(accepts_change=True)  # removing the item raises the loss
+    fitted = check_plan(plan_of(store, [new, both, CENTS, PRICE, AGE, uid]), consent)
+    assert fitted.changes[-1].startswith("before and after the change")
+    assert fitted.changes[:-1] == (
         "features reordered: both, cents, price, age; this has no effect, as they are stored by name",
         "features added: segment (slot 5); the other features keep their weights",
         "feature renamed: user is now uid, and keeps its embeddings",

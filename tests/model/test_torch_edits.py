@@ -67,10 +67,11 @@ def test_a_rename_without_a_stored_trace_keeps_the_weights_but_is_reported(folde
     assert "no trace" in new.plan.difference
 
 
-def test_a_layer_with_another_name_and_effect_counts_as_replaced(folder) -> None:
+def test_a_layer_with_another_name_and_effect_is_edited_and_not_new(folder) -> None:
     old = Version(folder, "Named")
     new = old.change(layers="left b top head", activation="relu")
-    assert new.plan.has_other_layers
+    assert new.plan.difference
+    assert not new.plan.has_other_layers
     assert (new.weights("module.left.0.weight") == old.weights("module.a.0.weight")).all()
 
 

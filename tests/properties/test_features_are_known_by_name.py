@@ -17,6 +17,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
+from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -68,7 +69,9 @@ FIRST_BATCHES = 4
 class Ended:
     """A run: every batch's probabilities, and the model it left."""
 
-    def __init__(self, store: Path, batches: int | None, **changes: Any) -> None:
+    def __init__(
+        self, store: Path, batches: int | None, *, accepts_change: bool = False, **changes: Any
+    ) -> None:
         self.predicted: list[F32] = []
         self.said: list[str] = []
         stop = threading.Event()
@@ -82,7 +85,12 @@ class Ended:
         text = job_text(store={"url": str(store), "checkpoint_every": "1h"}, admin="off", **changes)
         plan = resolve_plan(parse_job(text))
         with LocalRun(
-            plan, clock=ManualClock(1), serve=False, on_batch=observe, notify=self.said.append
+            plan,
+            clock=ManualClock(1),
+            serve=False,
+            on_batch=observe,
+            notify=self.said.append,
+            resume_from=ResumeSpec(accepts_change=accepts_change),
         ) as run:
             run.run(stop)
             self.digest = run.digest()
@@ -104,11 +112,15 @@ def begun(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return folder, changes, Ended(folder / "unchanged", None, features=LEARNED, **changes)
 
 
-def resume_with_features(begun: Any, features: list[dict[str, Any]], batches: int | None) -> Ended:
+def resume_with_features(
+    begun: Any, features: list[dict[str, Any]], batches: int | None, *, accepts_change: bool = False
+) -> Ended:
     folder, changes, _ = begun
     shutil.rmtree(folder / "changed", ignore_errors=True)
     shutil.copytree(folder / "begun", folder / "changed")
-    return Ended(folder / "changed", batches, features=features, **changes)
+    return Ended(
+        folder / "changed", batches, accepts_change=accepts_change, features=features, **changes
+    )
 
 
 @given(features=st.permutations(LEARNED))
@@ -147,7 +159,7 @@ def test_restored_feature_recovers_its_slot_and_rows(
     begun: Any, features: list[dict[str, Any]], others: list[dict[str, Any]]
 ) -> None:
     folder, changes, _ = begun
-    without = resume_with_features(begun, features, 1)
+    without = resume_with_features(begun, features, 1, accepts_change=True)
     assert any("features removed: user_tag" in line for line in without.said)
     again = Ended(folder / "changed", 1, features=others, **changes)
     assert any("features restored: user_tag (slot 6)" in line for line in again.said)

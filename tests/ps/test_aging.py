@@ -192,4 +192,5 @@ def test_keep_adapting_is_on_for_new_stores_and_opt_in_for_legacy_stores(
     [layer] = (variable for variable in shard.dense if variable.name == "mlp.0.weight")
     layer_adapts = layer.optimizer.name == "adam" or layer.optimizer.decay > 0
     assert (shard.tables[0].optimizer.variance_floor > 0) == layer_adapts == adapts
-    assert describe_model(plan.shards) == describe_model(before.shards)
+    stored = describe_model(before.shards)
+    assert replace(describe_model(plan.shards), definition=stored.definition) == stored

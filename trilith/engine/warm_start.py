@@ -15,6 +15,7 @@ from trilith.base.errors import (
 )
 from trilith.base.redaction import redact_url
 from trilith.ingest.sources.passes import LABELS, partition_name_in_pass
+from trilith.job.changes.review import Use, review_change
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities, scorer_tables
@@ -118,6 +119,15 @@ def plan_warm_start(
         problems = [p for p in find_incompatibilities(stored, job, renewed) if p not in unfit]
         if problems:
             raise IncompatibleModelError(where, [*problems, "or remove init_from.resume"])
+
+        # The source model stays as it is, so a higher loss needs no consent.
+        if not unfit:
+            review = review_change(
+                fitted, location, manifest, Use.TRAIN_WITH_CONSENT, reset=renewed
+            )
+            if review.loss_warning:
+                reported = (*reported, review.loss_warning)
+
         metrics = new_metrics(fitted.train.metrics).to_dict()
         worker = WorkerState(metrics, event_ts_us=manifest.event_ts_us).encode()
     return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported, worker)

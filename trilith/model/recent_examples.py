@@ -150,6 +150,7 @@ class RecentExamples:
             owners = self._identities_in(column)
             is_deleted |= np.isin(owners, identities)
 
+            # An example without a recorded ID may belong to any user, so each new deletion drops it.
             # A list of deleted IDs only grows, so its length shows whether it has new entries.
             if len(identities) != self.deleted_counts.get(column, 0):
                 is_deleted |= owners == _UNRECORDED
@@ -312,11 +313,16 @@ class RecentExamples:
 
         own = self._describe()
         redefined = redefined_labels(own, model)
-        return {
-            name: self.label_columns[old]._replace(target=targets[name])
-            for name, old in kept_labels(own, model).items()
-            if name not in redefined
-        }
+        kept = kept_labels(own, model)
+
+        # A new label gets an empty column, because the names of pair counts depend on the number of labels.
+        columns = {}
+        for name, target in targets.items():
+            if name in kept and name not in redefined:
+                columns[name] = self.label_columns[kept[name]]._replace(target=target)
+            else:
+                columns[name] = LabelColumn(target, _unknown(self.size), _unknown(self.size))
+        return columns
 
 
 def concatenate_slates(parts: Sequence[I64]) -> I64:

@@ -45,6 +45,7 @@ from trilith.ps.status import ShardStatus
 from trilith.ps.store.description import ModelDescription
 from trilith.ps.store.inventory import Inventory
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import HeldModels, ServingRecord
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.metrics.progress import HistoryProgress
@@ -345,13 +346,20 @@ def test_rejected_resharding_suggests_a_fix(is_local, is_paused, why):
     ("seed", "offset", "error"),
     [(1, 0, IncompatibleModelError), (0, 1, SpecError), (0, 0, NoCheckpointError)],
 )
-def test_rollback_requires_a_matching_model_and_saved_worker_state(seed, offset, error):
+def test_rollback_requires_a_matching_model_and_saved_worker_state(
+    seed, offset, error, tmp_path, monkeypatch
+):
     job, store = Job(ManualClock()), Mock(url="store", without_damage=lambda *_: None)
     job.store.require_store, job.layout.specs = lambda _: store, (ShardSpec("m", (), seed=0),)
     store.maintenance.pin_checkpoint = nullcontext
     store.manifest_at.return_value = replace(
         checkpoint({"p": offset}), description=ModelDescription(seed, {}, {})
     )
+    if error is IncompatibleModelError:
+        store.without_damage = lambda manifest, _: manifest
+        store.location = open_location(str(tmp_path))
+        job.plan = Mock(shards=job.layout.specs)
+        monkeypatch.setattr(rollback, "merge_skip_ranges", lambda *_: {})
     with pytest.raises(error):
         rollback.plan_rollback(Mock(job=job), 1, {})
 

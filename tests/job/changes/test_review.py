@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import pickle
 import re
+import sys
 from dataclasses import replace
 
 import numpy as np
@@ -97,6 +99,9 @@ def test_an_accepted_change_drops_the_verdict_and_can_be_undone(fm, tmp_path) ->
     assert run("train", reverted, "--no-report", "--from", epoch).exit_code == 0
     np.testing.assert_array_equal(predict(reverted), predict(fm))
 
+    with pytest.raises(IncompatibleModelError, match="--accept-change"):
+        train(FM.without("item"), tmp_path / "again", reverted)
+
 
 def test_a_harmless_change_keeps_the_verdict_and_reports_both_losses(fm, tmp_path) -> None:
     job = replace(FM, features=(*FM.features, "device")).write(tmp_path / "edited", after=fm)
@@ -126,6 +131,36 @@ def test_another_label_column_gives_a_warning_and_a_new_guard_baseline(fm, tmp_p
         with pytest.warns(DataWarning, match="weights that were trained for click"):
             use()
     assert not baseline.exists()
+
+
+def test_a_rename_gives_no_consent_to_another_edit(ranker, tmp_path) -> None:
+    version = negate_logits(RANKER).edit("self.hidden", "self.bottom")
+    with pytest.raises(IncompatibleModelError, match=BOTH_LOSSES):
+        train(version, tmp_path / "edited", ranker)
+
+
+def test_code_that_is_reloaded_in_one_process_is_checked(ranker, tmp_path, monkeypatch) -> None:
+    job = RANKER.write(tmp_path / "job", after=ranker)
+    trilith.load(job)
+
+    job.with_name(f"{MODULE}.py").write_text(negate_logits(RANKER).code)
+    monkeypatch.syspath_prepend(job.parent)
+    importlib.reload(sys.modules[MODULE])
+    with pytest.raises(IncompatibleModelError, match=BOTH_LOSSES):
+        trilith.load(job)
+
+
+def test_a_challenger_that_resumes_a_model_reports_a_higher_loss(fm, tmp_path) -> None:
+    start = {"store": str(fm.with_name("store")), "resume": True}
+    with pytest.warns(DataWarning, match=BOTH_LOSSES):
+        train(replace(FM.without("item"), keys={"init_from": start}), tmp_path / "challenger")
+
+
+def test_an_added_number_that_a_module_sums_gives_a_warning(tmp_path) -> None:
+    version = RANKER.edit("return self.top", "return x.numbers.sum(1, keepdim=True) + self.top")
+    job = train(version.without("price"), tmp_path / "trained")
+    with pytest.warns(DataWarning, match="uses the added feature price without new weights"):
+        train(version, tmp_path / "edited", job)
 
 
 def test_a_reset_runs_with_both_losses(fm, tmp_path) -> None:

@@ -192,7 +192,7 @@ class _Comparer:
         return _Scorer(spec, model, batch)
 
     def _make_stored_scorer(self) -> _Scorer:
-        spec = rebuild_stored_model(self.spec, self.manifest.description, self.edits.code)
+        spec = rebuild_stored_model(self.spec, self.manifest.description, self.edits)
         model = _find_pipeline(spec)
         if model is None:
             raise RebuildError("it has no ranker")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.recipe.definition import decompress_definition, source_digests
-from trilith.ps.store.label_change import describe_label_changes, label_sources
+from trilith.job.changes.unseen_inputs import describe_added_inputs, describe_edited_inputs
+from trilith.job.recipe.provenance import Provenance
+from trilith.ps.store.label_change import describe_label_changes, label_sources, renamed_inputs
 from trilith.ps.store.module_change import module_change
 
 if TYPE_CHECKING:
@@ -28,32 +29,30 @@ class Edits:
     """The differences between a checkpoint and a job that can affect predictions.
 
     features: The features that were added, removed or renamed.
-    sharing_features: The added features whose slots already have trained embeddings.
     labels: Sentences that describe the changes to the labels.
     new_labels: The labels that the checkpoint has not trained on.
     variables: The dense variables that only one of the two has.
-    keys: The job keys whose values differ, perhaps only in their spelling.
-    code: The classes and functions, as MODULE:NAME, whose source differs.
-    functions: Those among them that compute columns.
+    unseen_inputs: Phrases that describe the edits whose effect the stored examples cannot show.
     reset: The parts of the model that start empty.
     module: The change of a PyTorch module.
+    keys: The job keys whose values differ, perhaps only in their spelling.
+    code: The classes and functions, as MODULE:NAME, whose code differs.
     """
 
     features: frozenset[str]
-    sharing_features: frozenset[str]
     labels: tuple[str, ...]
     new_labels: tuple[str, ...]
     variables: frozenset[str]
-    keys: frozenset[str]
-    code: frozenset[str]
-    functions: frozenset[str]
+    unseen_inputs: tuple[str, ...]
     reset: tuple[str, ...]
     module: ModuleChange
+    keys: frozenset[str] = frozenset()
+    code: frozenset[str] = frozenset()
 
     @property
     def is_certain(self) -> bool:
         """Whether the model has changed, whatever its predictions turn out to be."""
-        parts = (self.features, self.labels, self.code, self.reset)
+        parts = (self.features, self.labels, self.unseen_inputs, self.code, self.reset)
         return any(parts) or self.module.is_changed
 
     @property
@@ -63,46 +62,51 @@ class Edits:
 
 def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collection[str]) -> Edits:
     """Compare two descriptions. Anything that the checkpoint does not record counts as unchanged."""
-    code = _edited_code(stored, job)
-    return Edits(
-        features=_edited_features(stored, job),
-        sharing_features=_added_features_with_rows(stored, job, reset),
+    features = _edited_features(stored, job)
+    module = module_change(stored, job, reset)
+
+    added = (features & feature_names(job)) - renamed_inputs(stored, job).keys()
+    edits = Edits(
+        features=features,
         labels=tuple(describe_label_changes(stored, job)),
         new_labels=_new_labels(stored, job),
         variables=frozenset(stored.dense.keys() ^ job.dense.keys()),
-        keys=_edited_keys(stored, job),
-        code=code,
-        functions=code & _column_functions(job),
+        unseen_inputs=tuple(describe_added_inputs(stored, job, added, module)),
         reset=tuple(reset),
-        module=module_change(stored, job, reset),
+        module=module,
+    )
+    if not (stored.definition and job.definition) or stored.definition == job.definition:
+        return edits
+
+    previous = Provenance.decode(stored.definition)
+    current = Provenance.decode(job.definition)
+    return replace(
+        edits,
+        keys=_edited_keys(previous, current),
+        code=previous.edited_code(current),
+        unseen_inputs=(*edits.unseen_inputs, *describe_edited_inputs(previous, current)),
     )
 
 
 def has_same_definition(stored: ModelDescription, job: ModelDescription) -> bool:
     """Return whether a checkpoint is known to come from the job's keys and code."""
-    if not stored.definition or stored.trace != job.trace:
+    if not (stored.definition and job.definition) or stored.trace != job.trace:
         return False
-    return not (_edited_keys(stored, job) or _edited_code(stored, job))
+
+    previous = Provenance.decode(stored.definition)
+    current = Provenance.decode(job.definition)
+    return not (_edited_keys(previous, current) or previous.edited_code(current))
+
+
+def feature_names(model: ModelDescription) -> frozenset[str]:
+    """Return the names of the features that a model reads."""
+    return frozenset(feature.name for feature in model.features or () if feature.in_use)
 
 
 def _edited_features(stored: ModelDescription, job: ModelDescription) -> frozenset[str]:
     if stored.features is None or job.features is None:
         return frozenset()
-
-    stored_names = {feature.name for feature in stored.features if feature.in_use}
-    job_names = {feature.name for feature in job.features if feature.in_use}
-    return frozenset(stored_names ^ job_names)
-
-
-def _added_features_with_rows(
-    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
-) -> frozenset[str]:
-    edited = _edited_features(stored, job)
-    added = [feature for feature in job.features or () if feature.in_use and feature.name in edited]
-
-    kept = [feature for feature in stored.features or () if not feature.is_reset(reset)]
-    trained_slots = {feature.reset_name for feature in kept if feature.slot is not None}
-    return frozenset(feature.name for feature in added if feature.reset_name in trained_slots)
+    return feature_names(stored) ^ feature_names(job)
 
 
 def _new_labels(stored: ModelDescription, job: ModelDescription) -> tuple[str, ...]:
@@ -112,35 +116,18 @@ def _new_labels(stored: ModelDescription, job: ModelDescription) -> tuple[str, .
     return tuple(name for name, source in zip(job.labels, sources, strict=True) if source is None)
 
 
-def _edited_code(stored: ModelDescription, job: ModelDescription) -> frozenset[str]:
-    if not (stored.definition and job.definition):
-        return frozenset()
+def _edited_keys(stored: Provenance, job: Provenance) -> frozenset[str]:
+    stored_keys = _prediction_keys(stored.keys)
+    job_keys = _prediction_keys(job.keys)
 
-    stored_digests = source_digests(stored.definition)
-    job_digests = source_digests(job.definition)
-    shared = stored_digests.keys() & job_digests.keys()
-    return frozenset(name for name in shared if stored_digests[name] != job_digests[name])
-
-
-def _column_functions(job: ModelDescription) -> set[str]:
-    if not job.definition:
-        return set()
-    columns = decompress_definition(job.definition).get("computed", {})
-    return {column["function"] for column in columns.values()}
+    edited = {name for name in job_keys if stored_keys[name] != job_keys[name]}
+    if not stored.has_same_base(job):
+        edited.add("base")
+    return frozenset(edited)
 
 
-def _edited_keys(stored: ModelDescription, job: ModelDescription) -> frozenset[str]:
-    if not (stored.definition and job.definition):
-        return frozenset()
-
-    stored_keys = _prediction_keys(stored)
-    job_keys = _prediction_keys(job)
-    return frozenset(name for name in job_keys if stored_keys[name] != job_keys[name])
-
-
-def _prediction_keys(model: ModelDescription) -> dict[str, object]:
+def _prediction_keys(definition: dict[str, Any]) -> dict[str, object]:
     """Return the values of the job keys that can change predictions at once."""
-    definition = decompress_definition(model.definition)
     keys = {name: definition.get(name) for name in _SECTIONS}
     keys["model"] = _without(definition.get("model", {}), _RUN_KEYS)
 

@@ -77,7 +77,8 @@ def excerpt_weights(excerpt: Block, shards: Sequence[ShardSpec]) -> FrozenWeight
     variables = {variable.name: variable for shard in shards for variable in shard.dense}
     missing = [replace(variables[name], held=None) for name in variables.keys() - excerpt.dense]
     values = {**DenseStore(missing, first.seed).export(), **excerpt.dense}
-    dense = {name: value.weights for name, value in values.items()}
+    # A block's arrays are read-only, and would make numba compile each kernel a second time.
+    dense = {name: np.require(value.weights, requirements="W") for name, value in values.items()}
 
     return FrozenWeights([ShardWeights(first, tables, dense)], empty_tables)
 

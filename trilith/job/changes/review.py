@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, FileMissingError, IncompatibleModelError
 from trilith.base.formatting import format_timestamp
 from trilith.base.units import RoutineMessage, WarningMessage
-from trilith.job.changes.edits import find_edits, has_same_definition
-from trilith.job.recipe.definition import decompress_definition
+from trilith.job.changes.edits import feature_names, find_edits, has_same_definition
+from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model
@@ -33,11 +33,6 @@ if TYPE_CHECKING:
 
 # A message lists at most this many variables.
 _MOST_NAMES = 8
-_FEATURE_ADVICE = (
-    ". Read features by name, and edit other code in a separate run. If weights follow the features, "
-    "declare them in the module's feature_axes. If even an input of zeros has an effect, as in a "
-    "LayerNorm over all features, declare approximate_changes = True"
-)
 
 
 class Use(Enum):
@@ -62,12 +57,14 @@ class Review:
     """The outcome of a change that may run. The defaults describe an unchanged model.
 
     messages: Notes and warnings for the user.
+    loss_warning: The message with both losses, if a loss has risen.
     outdates_metrics: Whether the stored metrics do not describe the changed model.
     has_other_labels: Whether the labels or their order have changed.
     """
 
     is_changed: bool = False
     messages: tuple[str, ...] = ()
+    loss_warning: str | None = None
     outdates_metrics: bool = False
     has_other_labels: bool = False
 
@@ -142,24 +139,37 @@ class _Reviewer:
         if is_similar and not (edits.is_certain or untrained or has_unchecked_keys):
             return Review()  # the edited keys have no effect
 
+        if removed := self._unrecorded_removals(comparison):
+            # Neither model has seen these features, so the losses would be misleading.
+            obstacle = f"the checkpoint uses {_list_names(removed)}, which the recent records lack"
+            comparison = replace(comparison, labels=(), obstacle=obstacle)
+            harm = ["the change removes trained features"]
+        else:
+            harm = _describe_harm(edits, comparison)
+
         is_intended = self._is_intended(edits)
-        harm = _describe_harm(edits, comparison) + self._unchecked_removals(comparison)
         if harm and not is_intended and self.use is not Use.TRAIN_WITH_CONSENT:
             raise self.rejection([*harm, str(comparison)])
 
         has_risen = any(label.has_risen for label in comparison.labels)
-        is_different = is_intended or bool(harm) or not is_similar
         is_doubtful = is_intended or has_risen or bool(comparison.obstacle)
-        message = WarningMessage(comparison) if is_doubtful else RoutineMessage(comparison)
-        notes = [*edits.labels, *edits.module.notes]
-        if self.use is Use.READ:  # a reader changes nothing, so it needs only the warnings
-            notes = [*map(_as_note, notes)]
+        summary = WarningMessage(comparison) if is_doubtful else RoutineMessage(comparison)
+
+        is_unmeasured = bool(comparison.obstacle) and (is_intended or bool(harm))
+        has_other_parts = bool(untrained or edits.labels or edits.unseen_inputs)
         return Review(
             is_changed=True,
-            messages=(*notes, message, *self._unchecked_inputs(edits, comparison)),
-            outdates_metrics=is_different or bool(edits.labels or edits.functions),
+            messages=(*self._notes(edits), summary, *_unseen_input_warnings(edits)),
+            loss_warning=summary if has_risen else None,
+            outdates_metrics=not is_similar or is_unmeasured or has_other_parts,
             has_other_labels=bool(edits.labels),
         )
+
+    def _notes(self, edits: Edits) -> list[str]:
+        notes = [*edits.labels, *edits.module.notes]
+        if self.use is Use.READ:  # a reader changes nothing, so it needs only the warnings
+            return [*map(_as_note, notes)]
+        return notes
 
     def rejection(self, problems: list[str]) -> IncompatibleModelError:
         """Return an error with the problems and the way out."""
@@ -172,7 +182,9 @@ class _Reviewer:
                 "store and init_from"
             )
         elif self.use is Use.READ:
-            advice = f"Use {previous}, or apply the change with trilith train first"
+            advice = f"Use {previous}"
+            if all(manifest.at <= self.manifest.at for manifest in self._manifests()):
+                advice += ", or first train the changed job on new records"
         else:
             advice = f"The model is unchanged. Restart with --from {epoch} and {previous}"
 
@@ -200,38 +212,17 @@ class _Reviewer:
         has_new_layers = "model" in edits.keys and bool(self._new_built_in_layers(edits))
         return self.use.trains and (bool(edits.reset) or module.has_other_layers or has_new_layers)
 
-    def _unchecked_removals(self, comparison: Comparison) -> list[str]:
-        """Describe the features of an older checkpoint that the job drops, and that later examples no longer have."""
-        stored = {
-            feature.name for feature in self.manifest.description.features or () if feature.in_use
-        }
-        removed = sorted(stored & comparison.unrecorded)
+    def _unrecorded_removals(self, comparison: Comparison) -> list[str]:
+        """Return the trained features that the job drops, and that the recent examples no longer have."""
+        removed = feature_names(self.manifest.description) & comparison.unrecorded
         if not removed:
             return []
 
-        newest = CheckpointCatalog(self.location).take_inventory().newest_manifest
-        if newest is None or newest.description == self.manifest.description:
-            return []  # these features have never been trained
-        return [
-            f"the checkpoint uses {_list_names(removed)}, which the job and its recent records lack"
-        ]
-
-    def _unchecked_inputs(self, edits: Edits, comparison: Comparison) -> list[WarningMessage]:
-        """Warn of inputs that change the predictions at once, but that the stored examples cannot show."""
-        warnings = [
-            f"{function} was edited, and the stored weights were trained on its previous results; "
-            "if those differ, --reset the features that read its column"
-            for function in sorted(edits.functions)
-        ]
-
-        # A module reads a new feature through weights of zero, but a built-in model adds its embeddings at once.
-        if not self.spec.shards[0].trace:
-            warnings += [
-                f"the added feature {name} starts with trained embeddings, which may raise the loss "
-                "at first; the check has no values of it, so score the changed job on your own records"
-                for name in sorted(edits.sharing_features & comparison.unrecorded)
-            ]
-        return [*map(WarningMessage, warnings)]
+        # A feature that was added after the first checkpoint at these offsets has never been trained.
+        offsets = self.manifest.positions
+        peers = (manifest for manifest in self._manifests() if manifest.positions == offsets)
+        first = next(peers, self.manifest)
+        return sorted(removed & feature_names(first.description))
 
     def _compare(self, edits: Edits) -> Comparison | None:
         """Compare the models, and replace a damaged or compacted file by others that hold the same rows."""
@@ -256,12 +247,17 @@ class _Reviewer:
     def _find_matching_epoch(self) -> int | None:
         """Return the newest other checkpoint that the job's own keys and code wrote."""
         job = describe_model(self.spec.shards)
-        manifests = CheckpointCatalog(self.location).take_inventory().manifests
-        for at in sorted(manifests.keys() - {self.manifest.at}, reverse=True):
-            stored = manifests[at].description
-            if has_same_definition(stored, job) and not find_incompatibilities(stored, job):
-                return at.epoch
+        for manifest in reversed(self._manifests()):
+            stored = manifest.description
+            is_candidate = manifest.at != self.manifest.at and has_same_definition(stored, job)
+            if is_candidate and not find_incompatibilities(stored, job):
+                return manifest.at.epoch
         return None
+
+    def _manifests(self) -> list[Manifest]:
+        """Return the store's checkpoints, oldest first."""
+        manifests = CheckpointCatalog(self.location).take_inventory().manifests
+        return [manifests[at] for at in sorted(manifests)]
 
 
 def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
@@ -273,10 +269,23 @@ def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
     ]
 
     # If the two models cannot be compared, only an edit that keeps the module's logits is safe.
-    if edits.module.difference and (harm or comparison.obstacle):
-        advice = _FEATURE_ADVICE if edits.features else ""
-        harm.append(edits.module.difference + advice)
+    difference = edits.module.difference
+    if difference and comparison.obstacle and not harm:
+        harm.append("the module's logits change, and the effect cannot be measured exactly")
+    if difference and harm:
+        harm.append(difference)
     return harm
+
+
+def _unseen_input_warnings(edits: Edits) -> list[WarningMessage]:
+    if not edits.unseen_inputs:
+        return []
+    return [
+        WarningMessage(
+            f"{'; '.join(edits.unseen_inputs)}. The stored examples cannot show whether this raises "
+            "the loss, so compare the two versions with trilith score"
+        )
+    ]
 
 
 def _as_note(message: str) -> str:
@@ -285,11 +294,13 @@ def _as_note(message: str) -> str:
 
 def _describe_origin(manifest: Manifest) -> str:
     """Return a phrase that identifies the code of a checkpoint."""
-    text = f"wrote checkpoint {manifest.at.epoch} at {format_timestamp(manifest.created_us)} UTC"
+    text = f"wrote checkpoint {manifest.at.epoch}"
+    if manifest.created_us:
+        text += f" at {format_timestamp(manifest.created_us)} UTC"
     if not manifest.description.definition:
         return text
 
-    model = decompress_definition(manifest.description.definition).get("model", {})
+    model = Provenance.decode(manifest.description.definition).keys.get("model", {})
     if "module" not in model:
         return text
     if arguments := model.get("arguments"):

@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import field, fields, replace
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.errors import TrilithError
+from trilith.base.errors import OperationalError
 from trilith.base.section import section
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import TrainedModel
-from trilith.job.recipe.definition import decompress_definition
+from trilith.job.recipe.provenance import Provenance
 from trilith.job.schema.document import Document
 from trilith.job.schema.job_file import validate_job
 from trilith.model.models.pytorch.changes.equality import is_same_trace
@@ -20,9 +20,10 @@ from trilith.model.models.pytorch.changes.replay import TracedModel
 from trilith.model.models.pytorch.options import PyTorchModel
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
+    from trilith.job.changes.edits import Edits
     from trilith.job.model_spec import ModelSpec, SpecBuilder
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
 
 
-class RebuildError(TrilithError):
+class RebuildError(OperationalError):
     """The stored model cannot be rebuilt. The message gives the reason."""
 
 
@@ -48,9 +49,7 @@ class _TracedModule(PyTorchModel):
         return TracedModel(self.trace, self.module_spec(layout, heads), has_heads=bool(heads))
 
 
-def rebuild_stored_model(
-    current: ModelSpec, stored: ModelDescription, edited_code: Collection[str]
-) -> ModelSpec:
+def rebuild_stored_model(current: ModelSpec, stored: ModelDescription, edits: Edits) -> ModelSpec:
     """Return a spec whose model predicts prepared examples as the checkpoint's job did.
 
     Raises RebuildError, ReplayError or JobFileError.
@@ -59,7 +58,10 @@ def rebuild_stored_model(
     if not stored.definition or builder is None:
         raise RebuildError("the checkpoint does not record its job file")
 
-    keys = decompress_definition(stored.definition)
+    keys = Provenance.decode(stored.definition).keys
+    if "base" in keys and "base" in edits.keys:
+        raise RebuildError("the job no longer has its base model")
+
     keys.pop("computed", None)  # the examples already have these values
     job = _load_keys(keys, builder.job)
 
@@ -68,7 +70,7 @@ def rebuild_stored_model(
         return _build(builder, job, stored)
 
     is_imported = options.module in builder.job.settings.model.dependencies
-    if is_imported and options.module not in edited_code:
+    if is_imported and options.module not in edits.code:
         spec = _build_with_current_code(builder, job, stored)
         if spec is not None:
             return spec
@@ -85,8 +87,6 @@ def _load_keys(keys: dict[str, Any], current: LoadedJob) -> LoadedJob:
 
     if encoders := _text_encoders(job) - _text_encoders(current):
         raise RebuildError(f"the job no longer has the text encoder {min(encoders)}")
-    if job.settings.base is not None and current.settings.base is None:
-        raise RebuildError("the job no longer has a base model")
     return job
 
 

@@ -5,14 +5,11 @@ Each key declares its scope (base.section.Scope), which decides whether the defi
 
 from __future__ import annotations
 
-import json
-import zlib
 from typing import TYPE_CHECKING, Any, get_args
 
 from trilith.base.section import Scope, declared_keys
 from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.recipe.slates import configured_slates
-from trilith.job.recipe.source_digest import source_digest
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.settings import JobSettings
 from trilith.job.tasks import task_of
@@ -25,8 +22,6 @@ if TYPE_CHECKING:
 # The path of a definition's placeholder source. The placeholder has the Parquet format, because that format supports
 # lists and implies no label or time column.
 DATA_FOLDER = "data"
-# A checkpoint's definition has this member in addition to the job keys.
-_DIGESTS = "@digests"
 # A definition lists its keys in declaration order, but each `a: b` here moves key a directly before key b. This
 # restores the order of earlier releases, so that the same job always stores the same bytes.
 _STORED_BEFORE = {
@@ -97,24 +92,6 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
             key: url_or_path(path, folder) for key, path in paths.items()
         }
     return definition
-
-
-def compress_definition(definition: dict[str, Any]) -> bytes:
-    """Return a definition in the form that each checkpoint holds, with the digests of the code that it names."""
-    digests = {name: source_digest(name) for name in imported_names(definition)}
-    known = {name: digest for name, digest in digests.items() if digest is not None}
-    return zlib.compress(json.dumps({**definition, _DIGESTS: known}).encode())
-
-
-def decompress_definition(data: bytes) -> dict[str, Any]:
-    """Return the keys of a checkpoint's definition."""
-    stored = json.loads(zlib.decompress(data))
-    return {name: value for name, value in stored.items() if name != _DIGESTS}
-
-
-def source_digests(data: bytes) -> dict[str, str]:
-    """Return the digest of each class and function that a checkpoint's definition names, if it had a source."""
-    return dict(json.loads(zlib.decompress(data)).get(_DIGESTS, {}))
 
 
 def _stored_keys(section: str, values: object) -> dict[str, Any]:

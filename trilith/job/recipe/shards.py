@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
-from trilith.job.recipe.definition import compress_definition, model_definition
 from trilith.job.recipe.examples import features_with_stored_names
 from trilith.job.recipe.labels import predicted_labels
+from trilith.job.recipe.provenance import Provenance
 from trilith.job.recipe.training_mode import initial_batch_size
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.features import FidFeatureSection
@@ -118,7 +118,7 @@ def build_shard_specs(
             memory_bytes=job.settings.train.memory_bytes,
             evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
-            definition=compress_definition(model_definition(job, defaults.recipe)),
+            definition=Provenance.of(job, defaults.recipe).encode(),
             labels=tuple(labels) or None,
             label_targets=tuple(labels.values()),
         )

@@ -23,6 +23,7 @@ from tests.e2e.shop import (
     train,
 )
 from tests.faults.closed_loop import wait_ready
+from tests.job.changes.versions import Version
 from tests.ports import free_port
 from trilith.serving.client import PredictClient
 
@@ -71,3 +72,40 @@ def test_a_serving_module_gains_a_feature_and_is_rolled_back(cluster, tmp_path, 
             assert {feature.name for feature in stored} == {keys["name"] for keys in features}
     code, _, rest = run.end(signal.SIGTERM)
     assert code == 0, rest
+
+
+@pytest.mark.more
+@pytest.mark.system
+@pytest.mark.timeout(600)
+def test_a_harmful_deploy_leaves_the_job_running_unless_it_has_consent(
+    cluster, tmp_path, start
+) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    keys = {"store": {"url": "../store"}, "serve": {"listen": address}}
+    version = Version({"kind": "fm"}, labels=("click",), keys=keys)
+    job = version.write(tmp_path / "trained")
+    edited = version.without("item").write(tmp_path / "edited")
+
+    def run(*command):
+        options = "--cluster", cluster.address, "--plain", "--workers", "2", "--shards", "2"
+        return start(*command, *options, deadline_s=4 * TIMEOUT_S)
+
+    def spread_of_items():
+        with PredictClient(address, timeout_s=TIMEOUT_S) as client:
+            items = [{"item": 0}, {"item": 11}]
+            worst, best = client.predict({}, items, ignore_unknown_features=True).probabilities
+        return best - worst
+
+    assert run("train", job, "--no-report").end()[0] == 0
+    run("serve", job).wait_for(address)
+    wait_ready(address)
+
+    code, _, errors = run("serve", edited, "--replace").end()
+    assert code == 2
+    assert "raises the log loss of click" in errors
+    assert spread_of_items() > 0.5
+
+    accepted = run("serve", edited, "--replace", "--accept-change")
+    accepted.wait_for("the new replicas have taken over")
+    assert spread_of_items() == 0
+    assert accepted.end(signal.SIGTERM)[0] == 0

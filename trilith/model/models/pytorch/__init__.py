@@ -2,5 +2,7 @@
 
 `module` creates the module, `checks` and `untrainable` try it at startup, and `model` trains it. `export` and
 `runtimes` move it to ONNX Runtime, whose results `parity` and `checked_runtime` compare with those of PyTorch.
-`changes` carries its weights over an edit. Its job keys are in `options`.
+`changes` carries its weights over an edit.
+
+Interface: `options.PyTorchModel` holds the job keys, and builds the model.
 """

@@ -9,7 +9,7 @@ import sys
 import threading
 import traceback
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from trilith.base.code_digest import code_digest
 from trilith.base.collector import exclude_imports_from_collections
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
@@ -104,6 +105,7 @@ class ModuleSpec:
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
     context, sharing: Set only for batches whose examples have the same context. `context` names the features that
         encode_context() reads, whose histories then have one row.
+    code: The digest of the module's code. Results are cached by spec, and a notebook can redefine a class.
     """
 
     path: str
@@ -120,6 +122,7 @@ class ModuleSpec:
     averages_loss: bool = False
     context: frozenset[str] = frozenset()
     sharing: Sharing | None = None
+    code: str | None = None
 
     @cached_property
     def id_fields(self) -> tuple[FidField, ...]:
@@ -172,6 +175,12 @@ class ModuleSpec:
         )
         shapes.dims = dims
         return shapes
+
+    def with_code_digest(self) -> ModuleSpec:
+        """Import the module's class, and return a spec for its current code. Raises as create_module() does."""
+        with seeded_rng(self.seed), self.translate_errors("cannot be created"):
+            import_class(self.path, Path(self.folder))
+        return replace(self, code=code_digest(self.path))
 
     def create_module(self) -> Any:
         """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""

@@ -113,7 +113,7 @@ class PyTorchModel(ModelOptions):
         from trilith.model.models.pytorch.loss import warn_once
         from trilith.model.models.pytorch.model import ModuleModel, RunOptions
 
-        spec = self.module_spec(layout, heads)
+        spec = self.module_spec(layout, heads).with_code_digest()
         options = RunOptions(self.device, self.threads, self.served_by)
         model = ModuleModel(spec, options, has_heads=bool(heads))
         is_undecided = model.has_own_loss and self.raw_logits is None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
+from trilith.base.errors import OperationalError
 from trilith.model.errors import ModelError, ModelOptionsError
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ _TOLERANCE = 1e-4
 _VARIANT_EXAMPLES = 16
 
 
-class MismatchError(ModelError):
+class MismatchError(ModelError, OperationalError):
     """ONNX Runtime does not reproduce the logits of PyTorch."""
 
 

@@ -58,7 +58,8 @@ class MovePlanner:
                 unfit.append(name)
 
         removed_inputs = self._removed_inputs()
-        zeroed, difference = Trial(self._old, self._new, edit, moves).run(removed_inputs)
+        trial = Trial(self._old, self._new, edit, moves)
+        zeroed, difference, unweighted = trial.run(removed_inputs)
         if difference:
             unfit += guessed
 
@@ -81,6 +82,7 @@ class MovePlanner:
             unfit={name: self._describe_mismatch(name) for name in unfit},
             difference=difference,
             untrained=(*new_layers, *self._outputs_of_added_labels()),
+            unweighted=unweighted,
             has_other_layers=bool(new_layers or (removed_layers and difference)),
             shifts=shifts if removed_inputs else None,
         )

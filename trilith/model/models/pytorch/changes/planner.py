@@ -115,10 +115,7 @@ def _plan_variables(old: Version, new: Version, edit: JobEdit) -> ModuleChange:
         other = MovePlanner(old, new, edit, other_sources).plan()
         if not (other.difference or other.unfit):
             return other
-
-    # A layer with another name and another effect has replaced the one whose weights it got.
-    is_replaced = sources != by_name and edit.is_empty
-    return change._replace(has_other_layers=change.has_other_layers or is_replaced)
+    return change
 
 
 def _with_buffers(change: ModuleChange, new: Trace, kept: Mapping[str, str]) -> ModuleChange:

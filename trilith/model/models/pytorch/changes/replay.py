@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.base.errors import TrilithError
+from trilith.base.errors import OperationalError
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.pytorch.arrays import InputArrays
 from trilith.model.models.pytorch.buffers import BYTES, buffer_shape, decode_buffer, has_values
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _CHUNK_BYTES = 1 << 26
 
 
-class ReplayError(TrilithError):
+class ReplayError(OperationalError):
     """A trace cannot reproduce its module's predictions. The message gives the reason."""
 
 

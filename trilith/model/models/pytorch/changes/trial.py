@@ -37,10 +37,12 @@ class Outcome(NamedTuple):
 
     zeroed: The new weights of each variable that must start at zero.
     difference: Why the logits differ or cannot be compared, or "" if they are equal.
+    unweighted: The added features that affect the logits despite those zeros.
     """
 
     zeroed: Mapping[str, list[AxisIndexes]]
     difference: str
+    unweighted: tuple[str, ...] = ()
 
 
 class Trial:
@@ -67,10 +69,22 @@ class Trial:
             self._copy_weights()
             self._replace_removed_inputs(removed_inputs)
             self._zero_new_weights()
-            difference = self._compare_logits()
+            return Outcome(self._zeroed, self._compare_logits(), self._unweighted_features())
         except Exception as error:  # noqa: BLE001  # from any operator
             difference = f"the module's operations cannot be replayed ({describe_error(error)})"
-        return Outcome(self._zeroed, difference)
+            return Outcome(self._zeroed, difference)
+
+    def _unweighted_features(self) -> tuple[str, ...]:
+        new = self._new
+        silent = self._edit.silent
+        added = sorted(silent & {entry.feature for entry in new.trace.inputs})
+        if not added:
+            return ()
+
+        expected = self._logits(new, silent)
+        return tuple(
+            name for name in added if not _are_close(expected, self._logits(new, silent - {name}))
+        )
 
     def _copy_weights(self) -> None:
         for name, move in self._moves.items():
