@@ -13,7 +13,7 @@ from benchmarks.harness import notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
-from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import OffsetClock
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.base.arrays import U64
-    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.model.model import Model
 

@@ -15,8 +15,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -34,7 +34,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve_plan

@@ -25,7 +25,7 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from benchmarks.harness import Options, finish, notify
-from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import WideStreamSpec, WideSyntheticClicks
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures

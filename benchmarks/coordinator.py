@@ -51,12 +51,12 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import ModelDescription
-from trilith.ps.store.maintenance import MaintenancePolicy, StoreUsage
+from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy, StoreUsage
+from trilith.ps.store.lifecycle.retention import prune
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
 from trilith.ps.store.names import base_name, block_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import KeepSection
 
 if TYPE_CHECKING:
@@ -217,7 +217,7 @@ def pruning_s(folder: Path, shards: int, kept: int) -> float:
     catalog = CheckpointCatalog(location)
     catalog.positions()  # A running coordinator has read the manifests before.
     began_s = time.process_time()
-    # As ps.store.maintenance does.
+    # As ps.store.lifecycle.maintenance does.
     prune(catalog, policy.keep, now_us=0, chains=chains)
     StoreUsage().recount(location)
     catalog.positions()

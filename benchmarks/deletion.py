@@ -24,8 +24,8 @@ from urllib.request import ProxyHandler, build_opener
 
 from benchmarks.harness import finish, median, notify, parse_options
 from benchmarks.served_job import serving
-from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.deletions import read_deletions
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -29,7 +29,7 @@ from benchmarks.click_sets import DATA
 from benchmarks.harness import finish, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.movielens import open_movielens
+from trilith.ingest.sources.datasets.movielens import open_movielens
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up

@@ -172,7 +172,7 @@ def write_log(folder: Path, records: int) -> None:
     """The click log. In a process of its own: this one has to stay small (Child.finish)."""
     import pyarrow as pa
 
-    from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+    from trilith.ingest.sources.datasets.synthetic import WideStreamSpec, WideSyntheticClicks
 
     spec = WideStreamSpec(records=records, partitions=PARTITIONS)
     source = WideSyntheticClicks(spec)

@@ -29,7 +29,7 @@ from benchmarks.harness import finish, notify, parse_options
 from benchmarks.served_job import admin_address, serving
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
 _COLUMNS = ("user", "item", "page")

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from benchmarks.harness import Figures
-    from trilith.ps.store.rows import BucketRange
+    from trilith.ps.store.formats.rows import BucketRange
 
 KIND = "deepfm"
 PARTS = (2, 4)

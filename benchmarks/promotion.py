@@ -29,7 +29,7 @@ from benchmarks.harness import finish, notify, parse_options
 from benchmarks.served_job import admin_address, serving
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError

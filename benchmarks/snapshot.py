@@ -37,11 +37,11 @@ from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job.warmup import warm_up
-from trilith.ps.store.block_file import read_block
-from trilith.ps.store.compaction import compact
+from trilith.ps.store.formats.block_file import read_block
+from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import BLOCKS, base_name, block_name, parse_cursor
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.worker.learning.learners import BatchLearner
 from trilith.worker.metrics.stages import StageTimer
 

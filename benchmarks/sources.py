@@ -30,16 +30,16 @@ import pyarrow.json as pj
 import pyarrow.parquet as pq
 
 from benchmarks.harness import finish, median, notify, parse_options, seconds
-from trilith.ingest.sources.columnar import ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.formats.columnar import ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from benchmarks.harness import Figures
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
 
 KINDS: Mapping[str, pa.DataType] = {
     "ts": pa.int64(),

@@ -41,17 +41,17 @@ from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 from trilith.ingest.log.writer import LogWriter
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from benchmarks.harness import Figures
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.source import Source
 
 _BATCH = 8_192

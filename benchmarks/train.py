@@ -29,10 +29,10 @@ import pyarrow as pa
 from benchmarks.commands import Train, VowpalWabbit, write_for_vw
 from benchmarks.harness import finish, medians, notify, parse_options
 from trilith.base.clock import SystemClock
-from trilith.ingest.sources.columnar import ArrowReader
+from trilith.ingest.sources.datasets.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.formats.columnar import ArrowReader
 from trilith.job.warmup import warm_up_learner
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec

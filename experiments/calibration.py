@@ -21,7 +21,7 @@ from experiments.online_model import OnlineModel
 from experiments.report import mean_of, parse_options, save, show
 from trilith.base.clock import SystemClock
 from trilith.base.machine import available_cpus
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.serving.client import PredictClient
 from trilith.serving.requests import packed_request
 from trilith.serving.server.server import PredictServer

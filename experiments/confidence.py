@@ -15,7 +15,7 @@ from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import panels, plot_curve
 from experiments.streams import synthetic
-from trilith.ingest.sources.synthetic import ClickStreamSpec
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec
 from trilith.model.stages.platt import log_odds
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query

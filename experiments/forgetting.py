@@ -17,7 +17,7 @@ from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import panels, plot_curve
 from experiments.streams import synthetic
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64

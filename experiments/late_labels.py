@@ -21,7 +21,7 @@ from trilith.base.machine import available_cpus
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.spec import WEIGHT, JoinSpec, LabelSpec
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64

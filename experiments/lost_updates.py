@@ -14,7 +14,7 @@ from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import panels, plot_dots
 from experiments.streams import DAY_S, STREAMS, auc, job_of, load_streams, times_s
-from trilith.ps.store.rows import BUCKETS, rows_in_buckets
+from trilith.ps.store.formats.rows import BUCKETS, rows_in_buckets
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta

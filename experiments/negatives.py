@@ -13,7 +13,7 @@ from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import panels, plot_curve
 from experiments.streams import auc, synthetic
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec
 
 RATES = (1.0, 0.3, 0.1, 0.03, 0.01)
 CORRECTIONS = ("log_odds", "weight")

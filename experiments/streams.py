@@ -16,7 +16,7 @@ from pyarrow import csv
 from benchmarks import click_sets
 from benchmarks.click_sets import DATA, LABEL
 from experiments.online_model import TIME
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.worker.metrics.auc import exact_auc
 
 if TYPE_CHECKING:

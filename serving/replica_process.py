@@ -13,10 +13,10 @@ from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.stored_blocks import StoredBlocks
-from trilith.ps.store.deletions import read_deletions
-from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.ps.store.versioned import poll_in_background
-from trilith.ps.store.withdrawals import refresh_withdrawals
+from trilith.ps.store.formats.rows import ALL_BUCKETS
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.versioned import poll_in_background
+from trilith.ps.store.records.withdrawals import refresh_withdrawals
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat

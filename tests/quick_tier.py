@@ -61,13 +61,13 @@ STEPS = {
         "ps/block/test_log.py",
         "serving/replica/test_replica.py",
         "serving/replica/test_follower.py",
-        "e2e/test_deletions_reach_every_reader.py",
+        "e2e/operations/test_deletions_reach_every_reader.py",
     ),
     "serve over gRPC and HTTP, and learn from the feedback": (
         "serving/server/test_service.py",
         "serving/server/test_http.py::test_http_and_grpc_return_the_same_probabilities",
         "serving/server/test_http.py::test_invalid_request_gets_the_same_error_as_over_grpc",
-        "e2e/test_closed_loop.py::test_model_learns_from_its_own_impressions",
+        "e2e/closed_loop/test_closed_loop.py::test_model_learns_from_its_own_impressions",
     ),
     "use a Model": (
         "api/test_model.py::test_held_out_predictions_beat_the_base_rate",

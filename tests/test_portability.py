@@ -32,7 +32,7 @@ from trilith.cli.app import app
 from trilith.ps import pages
 from trilith.ps.optimizers import Sgd
 from trilith.ps.state.names import name_table_specs
-from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
+from trilith.ps.store.records.lease_record import LeaseHolder, LeaseRecord
 from trilith.ps.table import memory
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.replica.row_memory import RowMemory

@@ -17,10 +17,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
-from trilith.ingest.sources.passes import LABELS, partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pass
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
-from trilith.ps.store.retired import expand_retired_offsets
+from trilith.ps.store.records.retired import expand_retired_offsets
 from trilith.ps.stream import min_positions
 from trilith.worker.accounting.ledger import Ledger
 from trilith.worker.learning.step import require_offset_ranges
@@ -142,7 +142,7 @@ class AssignedStream:
 
     @property
     def offsets_with_retired(self) -> Sequence[Positions]:
-        """Each shard's stream offsets, plus those of finished files, which are stored separately (ps.store.retired).
+        """Each shard's stream offsets, plus those of finished files, which are stored separately (ps.store.records.retired).
 
         Without the added offsets, a source would treat the finished files as never read.
         """

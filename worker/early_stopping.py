@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import partition_name_in_pass, pass_number
+from trilith.ingest.sources.ordering.passes import partition_name_in_pass, pass_number
 from trilith.ingest.stream.prefetch import IDLE, Idle
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
@@ -31,7 +31,7 @@ _TOLERANCE, _PATIENCE = 0.03, 0.25
 
 
 class EarlyStopping:
-    """One worker's held-out batches and its decision to stop. Such a worker never takes turns (cluster.coordinator.sharing)."""
+    """One worker's held-out batches and its decision to stop. Such a worker never takes turns (cluster.coordinator.partitions.sharing)."""
 
     def __init__(self, stream: AssignedStream, client: RoutingClient, passes: int) -> None:
         self._stream, self._client, self._passes = stream, client, passes

@@ -9,9 +9,9 @@ import numpy as np
 
 from benchmarks.scaling.replay import TraceError
 from trilith.base.clock import SystemClock
-from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
-from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.sharing import Sharing
+from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism
+from trilith.cluster.coordinator.partitions.sharing import Sharing
 from trilith.job.opening.stream import open_stream
 from trilith.worker.stream.reader import StreamRequest
 

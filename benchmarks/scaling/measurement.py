@@ -20,8 +20,8 @@ from trilith.job.warmup import warm_up
 from trilith.ps.block.block import Cursor
 from trilith.ps.server import warmup as shard_warmup
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reshard import reshard_bases
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Pausable
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.manifest import Skips
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")

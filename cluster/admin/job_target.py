@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Skips
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
 T = TypeVar("T")
 
@@ -234,8 +234,11 @@ class JobTarget:
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs without waiting for other operations. The log does not get the IDs."""
-        from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
-        from trilith.cluster.coordinator.forgetting import forget
+        from trilith.cluster.coordinator.deletion.deletion_requests import (
+            remaining_data,
+            resolve_ids,
+        )
+        from trilith.cluster.coordinator.deletion.forgetting import forget
 
         self._check_running("forget")
         job, model = self._job, describe_model(self._job.layout.specs)

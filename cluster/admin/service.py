@@ -17,7 +17,7 @@ from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.messages import decode_pause_target, decode_ranges, report_to_proto
 from trilith.ps.net.grpc_errors import error_metadata, grpc_status_code
 from trilith.ps.store.names import is_snapshot_name
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -13,15 +13,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.compatibility import CodeVersionCheck
-    from trilith.cluster.coordinator.deletions import DeletionList
     from trilith.cluster.coordinator.fanout import Fanout
     from trilith.cluster.coordinator.fleet import Fleet
-    from trilith.cluster.coordinator.leaders import LeaderRegistry
-    from trilith.cluster.coordinator.members import Members
-    from trilith.cluster.coordinator.ownership import PartitionOwnership
-    from trilith.cluster.coordinator.store import JobStore
-    from trilith.cluster.coordinator.stored_sample import StoredSample
+    from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership
+    from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
+    from trilith.cluster.coordinator.state.deletions import DeletionList
+    from trilith.cluster.coordinator.state.leaders import LeaderRegistry
+    from trilith.cluster.coordinator.state.members import Members
+    from trilith.cluster.coordinator.state.store import JobStore
+    from trilith.cluster.coordinator.state.stored_sample import StoredSample
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus

@@ -12,8 +12,13 @@ from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
 from trilith.base.units import RoutineMessage
-from trilith.cluster.coordinator.checkpoints import Checkpoints
-from trilith.cluster.coordinator.compatibility import CodeVersionCheck
+from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckpoint
+from trilith.cluster.coordinator.checkpointing.recovery import (
+    Recovery,
+    adapt_plan_to_checkpoint,
+    plan_recovery,
+)
 from trilith.cluster.coordinator.context import (
     CoordinatorContext,
     EpochSequence,
@@ -22,38 +27,37 @@ from trilith.cluster.coordinator.context import (
     Publishing,
     ShardLayout,
 )
-from trilith.cluster.coordinator.deletions import DeletionList
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.history import HistorySwitch
-from trilith.cluster.coordinator.holds import HoldManager
-from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
-from trilith.cluster.coordinator.leaders import LeaderRegistry
-from trilith.cluster.coordinator.leadership import LeaderElector
-from trilith.cluster.coordinator.members import Members
-from trilith.cluster.coordinator.model_choice import ServedModelSet
 from trilith.cluster.coordinator.operation_tracker import OperationTracker
-from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
-from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.recovery import Recovery, adapt_plan_to_checkpoint, plan_recovery
+from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism
+from trilith.cluster.coordinator.partitions.sharing import Sharing
+from trilith.cluster.coordinator.publishing.holds import HoldManager
+from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
 from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, UNREAD_INTERVALS, Schedule
-from trilith.cluster.coordinator.sharing import Sharing
-from trilith.cluster.coordinator.standbys import Standbys
-from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stored_sample import StoredSample
+from trilith.cluster.coordinator.shards.leadership import LeaderElector
+from trilith.cluster.coordinator.shards.standbys import Standbys
+from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
+from trilith.cluster.coordinator.state.deletions import DeletionList
+from trilith.cluster.coordinator.state.leaders import LeaderRegistry
+from trilith.cluster.coordinator.state.members import Members
+from trilith.cluster.coordinator.state.store import NoStore
+from trilith.cluster.coordinator.state.stored_sample import StoredSample
 from trilith.cluster.coordinator.stream_state import (
     describe_metric_resets,
     misaligned_in_checkpoint,
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
-from trilith.cluster.coordinator.withdrawals import WithdrawalList
 from trilith.job.recipe.delay import delayed_examples_folder
-from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.stream import current_stream_stage
 from trilith.worker.accounting.state import read_worker_state
 
@@ -108,7 +112,7 @@ class Coordinator:
         3. Commit that checkpoint as the newest, unless it already is.
 
         A crash between steps leaves at most unreferenced base snapshots.
-        resume_from: Applies only to a fresh start. is_current: See ps.store.lease.acquire_lease.
+        resume_from: Applies only to a fresh start. is_current: See ps.store.records.lease.acquire_lease.
         is_replaced: Whether another coordinator is started if this one dies.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
@@ -413,8 +417,8 @@ class Coordinator:
 
     def forget(self, feature: str, ids: Sequence[str]) -> bool:
         """Delete IDs for good, and return whether the shards and replicas have completed that."""
-        from trilith.cluster.coordinator.deletion_requests import resolve_ids
-        from trilith.cluster.coordinator.forgetting import forget
+        from trilith.cluster.coordinator.deletion.deletion_requests import resolve_ids
+        from trilith.cluster.coordinator.deletion.forgetting import forget
 
         if self.job.lifecycle.stopped.is_set():
             raise JobBusyError(

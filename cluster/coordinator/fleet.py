@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
-    from trilith.ps.store.tasks import RunTasks
+    from trilith.ps.store.merging.tasks import RunTasks
 
 
 class ShardInstance(Protocol):

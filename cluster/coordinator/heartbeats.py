@@ -6,18 +6,18 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, addresses_by_partition
 from trilith.worker.reporting.heartbeat import DesiredWorkerState
 
 if TYPE_CHECKING:
-    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
-    from trilith.cluster.coordinator.model_choice import ServedModelSet
+    from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+    from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
     from trilith.cluster.coordinator.supervisor import Supervisor
-    from trilith.cluster.coordinator.withdrawals import WithdrawalList
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 

@@ -9,14 +9,14 @@ from trilith.base.crash_points import crash_point
 from trilith.base.errors import PsError, error_signature
 from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import pass_number
+from trilith.ingest.sources.ordering.passes import pass_number
 from trilith.ps.stream import parse_stage_partition
 from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
     import threading
 
-    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.training_state import TrainingState
     from trilith.ingest.sources.staged import StagedSource

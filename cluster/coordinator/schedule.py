@@ -6,12 +6,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NonFiniteWeightsError, NotSharedError, PsError, error_signature
+from trilith.cluster.coordinator.checkpointing.saving_budget import LONGEST_INTERVAL_S, SavingBudget
 from trilith.cluster.coordinator.pace import (
     checkpoint_interval_s,
     heartbeat_interval_s,
     seal_interval_s,
 )
-from trilith.cluster.coordinator.saving_budget import LONGEST_INTERVAL_S, SavingBudget
 from trilith.ps.shard.layer_sync import has_large_layers, layer_bytes
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.reporting.heartbeat import REST_BEATS
@@ -19,7 +19,7 @@ from trilith.worker.reporting.heartbeat import REST_BEATS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
 
 # Renew the lease at least this often, for observers that cannot see whether this process is alive.
@@ -167,7 +167,7 @@ class Schedule:
         """Try once to complete the pending deletions, and return any error."""
         job = self._job
         if job.deletions.current.pending and job.leaders.has_all_leaders:
-            from trilith.cluster.coordinator.forgetting import purge
+            from trilith.cluster.coordinator.deletion.forgetting import purge
 
             return self._try_task(
                 partial(purge, job, self._checkpoints, may_save=self._is_worth_saving(True))

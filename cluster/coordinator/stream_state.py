@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.heads import new_metrics
 

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError, error_signature
 from trilith.base.units import RoutineMessage
-from trilith.cluster.coordinator.layer_schedule import ReplayTracker
-from trilith.cluster.coordinator.leaders import live_processes
-from trilith.cluster.coordinator.memory import MemoryForecast
+from trilith.cluster.coordinator.checkpointing.layer_schedule import ReplayTracker
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
+from trilith.cluster.coordinator.shards.memory import MemoryForecast
+from trilith.cluster.coordinator.state.leaders import live_processes
 from trilith.cluster.coordinator.stream_state import misaligned_partitions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from trilith.cluster.coordinator.context import CoordinatorContext
-    from trilith.cluster.coordinator.leaders import ShardLeader
-    from trilith.cluster.coordinator.leadership import LeaderElector
-    from trilith.cluster.coordinator.standbys import Standbys
+    from trilith.cluster.coordinator.shards.leadership import LeaderElector
+    from trilith.cluster.coordinator.shards.standbys import Standbys
+    from trilith.cluster.coordinator.state.leaders import ShardLeader
     from trilith.ps.server.port import ShardServerStatus
 
 # Processes are checked this often, and after every event.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.formatting import summarize_reasons
-from trilith.cluster.coordinator.memory import memory_problem
 from trilith.cluster.coordinator.reports import Problem
+from trilith.cluster.coordinator.shards.memory import memory_problem
 from trilith.cluster.status_page.causes import sort_problems
 from trilith.cluster.status_page.learning_health import learning_problems
 from trilith.cluster.status_page.process_health import (

@@ -25,7 +25,7 @@ from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
 from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import Message, MessageKind, encode_message, pack_message
 from trilith.ps.shard.alignment import Membership, Report, State, Window
-from trilith.ps.store.rows import BUCKETS, BucketRange
+from trilith.ps.store.formats.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

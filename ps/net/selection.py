@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import DenseDelta, ServedLayers
 from trilith.ps.block.codec import iter_encoded_chunks
-from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, rows_in_buckets
+from trilith.ps.store.formats.rows import ALL_BUCKETS, BucketRange, rows_in_buckets
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, TableDelta

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
-from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller
+from trilith.ps.store.formats.block_file import read_block
+from trilith.ps.store.formats.rows import ALL_BUCKETS
 from trilith.ps.store.names import block_end_version, block_name
-from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.ps.store.whole_shard import read_shard_pieces
+from trilith.ps.store.reading.whole_shard import read_shard_pieces
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
+    from trilith.ps.store.formats.rows import BucketRange
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
-    from trilith.ps.store.rows import BucketRange
 
 # A read ends at this many blocks or bytes. A reader that is far behind reads again.
 _MOST_BLOCKS, _MOST_BYTES = 16, 32 << 20

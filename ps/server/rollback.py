@@ -14,7 +14,7 @@ from trilith.ps.kernels.layout import FREE_EPOCH
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.server.kernels.compare import compare_rows
 from trilith.ps.server.port import RollbackResult
-from trilith.ps.store.rows import select_rows
+from trilith.ps.store.formats.rows import select_rows
 from trilith.ps.table import Table, TableSpec
 from trilith.ps.table.arrays import scratch
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.shard.shard import Shard
-    from trilith.ps.store.restore import RowFilter
+    from trilith.ps.store.reading.restore import RowFilter
 
 # The mark of a live row. A new row is not in the checkpoint.
 _NEW, _SAME, _DIFFERENT = range(3)

@@ -9,7 +9,7 @@ from trilith.base.crash_points import crash_point
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.server.port import SavedBlock
 from trilith.ps.server.uncommitted import SealedBlock
-from trilith.ps.store.block_file import write_block
+from trilith.ps.store.formats.block_file import write_block
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

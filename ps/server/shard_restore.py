@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
-    from trilith.ps.store.restore import RowFilter
+    from trilith.ps.store.reading.restore import RowFilter
 
 logger = logging.getLogger(__name__)
 

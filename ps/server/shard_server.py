@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
-    from trilith.ps.store.restore import RowFilter
+    from trilith.ps.store.reading.restore import RowFilter
 
     # Connects to a data service, given its address, the shard and the number of shards.
     Connect = Callable[[str, int, int], BlockSource]

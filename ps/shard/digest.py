@@ -35,7 +35,7 @@ def shard_digest(base: Block) -> str:
             continue  # an earlier release's store gets it empty, and keeps the digest
         digest.update(name.encode())
         digest.update(variable.weights.tobytes())
-        # A migration adds only empty sketches (ps.store.migration), and keeps the digest.
+        # A migration adds only empty sketches (ps.store.changes.migration), and keeps the digest.
         if name != QUANTILES or variable.state.any():
             digest.update(variable.state.tobytes())
     digest.update(repr(sum(base.positions.values())).encode())
@@ -51,7 +51,7 @@ def _digest_rows(digest: xxhash.xxh3_128, name: str, rows: TableDelta) -> None:
     )
     for array in (rows.fids, rows.last_seen_s, weights, rows.state):
         digest.update(array[order].tobytes())
-    # A migration adds only zeros (ps.store.migration), and keeps the digest.
+    # A migration adds only zeros (ps.store.changes.migration), and keeps the digest.
     if orders.view(np.uint32).any():
         digest.update(orders[order].tobytes())
 

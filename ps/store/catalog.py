@@ -19,9 +19,7 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.fallback import describe_fallback
-from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import Inventory, age_sort_key, blocks_added, newest_first
-from trilith.ps.store.lease_record import fencing_tokens
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
 from trilith.ps.store.names import (
     BASES,
@@ -35,6 +33,8 @@ from trilith.ps.store.names import (
     parse_shard_number,
     parse_snapshot,
 )
+from trilith.ps.store.records.identity import read_identity
+from trilith.ps.store.records.lease_record import fencing_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

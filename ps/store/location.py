@@ -1,7 +1,7 @@
 """The interface through which all of a store's files are read, written, listed and deleted.
 
-Writes are atomic, and no name can escape the store. ps.store.local implements it for folders and file://
-URLs, and ps.store.remote for other fsspec URLs such as s3://. ps.store.opening chooses between them.
+Writes are atomic, and no name can escape the store. ps.store.backends.local implements it for folders and file://
+URLs, and ps.store.backends.remote for other fsspec URLs such as s3://. ps.store.opening chooses between them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Checkpoint manifests and their serialization.
 
 A manifest is self-contained: it lists a checkpoint's files in order, and describes the model. A snapshot is a
-named manifest. Both are stored as records (ps.store.envelope) with their fields in dataclass order.
+named manifest. Both are stored as records (ps.store.formats.envelope) with their fields in dataclass order.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from trilith.ps.store.description import (
     TableDescription,
     row_bytes,
 )
-from trilith.ps.store.envelope import FileKind, decode_record, encode_record
-from trilith.ps.store.legacy_labels import with_recovered_labels
+from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.formats.legacy_labels import with_recovered_labels
 from trilith.ps.store.names import parse_cursor, parse_snapshot
 
 if TYPE_CHECKING:

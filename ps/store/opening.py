@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoStoreError, SpecError
 from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
-from trilith.ps.store.local import LocalLocation
+from trilith.ps.store.backends.local import LocalLocation
 from trilith.ps.store.location import DEADLINE_S
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def open_unchecked(url: str, deadline_s: float = DEADLINE_S) -> Location:
     if is_local:
         return LocalLocation(url if scheme is None else url[scheme.end() :])
     # fsspec and its clients are slow to import, and a local folder does not need them.
-    from trilith.ps.store.remote import RemoteLocation
+    from trilith.ps.store.backends.remote import RemoteLocation
 
     return RemoteLocation(url, deadline_s=deadline_s)
 

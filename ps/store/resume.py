@@ -15,13 +15,13 @@ from trilith.base.errors import (
 )
 from trilith.base.units import RoutineMessage
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.changes.compatibility import find_incompatibilities
+from trilith.ps.store.changes.reset_filter import NO_RESET, build_reset_filter, resettable_names
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.reset_filter import NO_RESET, build_reset_filter, resettable_names
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.tasks import run_tasks_serially
+from trilith.ps.store.merging.reshard import reshard_bases
+from trilith.ps.store.merging.tasks import run_tasks_serially
+from trilith.ps.store.reading.restore import restore_shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.store.catalog import CheckpointCatalog
+    from trilith.ps.store.changes.reset_filter import ResetFilter
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
-    from trilith.ps.store.reset_filter import ResetFilter
-    from trilith.ps.store.restore import RowFilter
-    from trilith.ps.store.tasks import RunTasks
+    from trilith.ps.store.merging.tasks import RunTasks
+    from trilith.ps.store.reading.restore import RowFilter
 
 _REPORT_EVERY_S = 2.0
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
     from trilith.ps.store.description import ModelDescription
-    from trilith.ps.store.lease import Lease
     from trilith.ps.store.location import Location
+    from trilith.ps.store.records.lease import Lease
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from trilith.model.features.entries import is_missing
 from trilith.model.fid_columns import PackedColumns
 from trilith.model.fids import STRANGER_SALT
 from trilith.ps.deletions import NO_DELETIONS, is_among
-from trilith.ps.store.rows import select_rows
+from trilith.ps.store.formats.rows import select_rows
 from trilith.serving.replica.shard_tables import ShardTables
 
 if TYPE_CHECKING:

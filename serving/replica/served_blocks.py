@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from trilith.model.pipeline import Pipeline
 from trilith.ps.net.selection import Selection
 from trilith.ps.shard.layer_sync import layer_interval_s
-from trilith.ps.store.migration import pad_rows
-from trilith.ps.store.rows import ALL_BUCKETS, rows_in_buckets
+from trilith.ps.store.changes.migration import pad_rows
+from trilith.ps.store.formats.rows import ALL_BUCKETS, rows_in_buckets
 from trilith.serving.replica.evidence import add_evidence_tables
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import make_store_factories
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.block.block import Block
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.rows import BucketRange
+    from trilith.ps.store.formats.rows import BucketRange
 
 
 def build_replica(

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, UnknownTableError
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
-from trilith.ps.store.rows import bucket_ranges
+from trilith.ps.store.formats.rows import bucket_ranges
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.shard_tables import ShardTables, TableReaders

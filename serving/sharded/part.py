@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges
+from trilith.ps.store.formats.rows import BUCKETS, BucketRange, bucket_ranges
 from trilith.serving.errors import ConfigError
 
 if TYPE_CHECKING:

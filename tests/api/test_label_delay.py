@@ -5,7 +5,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import trilith
-from tests.e2e.test_label_delay import clicks
+from tests.e2e.modeling.test_label_delay import clicks
 from tests.more import extra_cases
 
 pytestmark = pytest.mark.system

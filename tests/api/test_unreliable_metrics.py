@@ -3,7 +3,7 @@
 import pytest
 
 import trilith
-from tests.e2e.test_label_delay import clicks
+from tests.e2e.modeling.test_label_delay import clicks
 from tests.properties.test_no_interface_succeeds_on_random_labels import noise
 
 pytestmark = pytest.mark.system

@@ -28,7 +28,7 @@ for _module in (
     ),
     *("ingest.events_service.relay", "ingest.kafka.decoding", "ingest.kafka.registry"),
     *(
-        "ingest.sources.files",
+        "ingest.sources.file_access.files",
         "tools.backtest.schedule",
         "tools.init.errors",
         "worker.pacing.windows",

@@ -287,9 +287,9 @@ def test_failure_to_resume_from_a_store_is_explained(tmp_path: Path) -> None:
 def test_no_kernel_is_compiled_if_startup_is_rejected(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.base.clock import SystemClock
     from trilith.job import warmup
-    from trilith.ps.store.lease import acquire_lease
-    from trilith.ps.store.lease_record import LeaseHolder
     from trilith.ps.store.opening import open_location
+    from trilith.ps.store.records.lease import acquire_lease
+    from trilith.ps.store.records.lease_record import LeaseHolder
 
     store = tmp_path / "store"
     assert trilith("train", write_job(tmp_path), "--store", store).exit_code == 0
@@ -313,9 +313,9 @@ def test_no_kernel_is_compiled_if_startup_is_rejected(tmp_path: Path, monkeypatc
 @pytest.mark.system
 def test_store_in_use_by_another_writer_exits_with_code_4(tmp_path: Path) -> None:
     from trilith.base.clock import SystemClock
-    from trilith.ps.store.lease import acquire_lease
-    from trilith.ps.store.lease_record import LeaseHolder
     from trilith.ps.store.opening import open_location
+    from trilith.ps.store.records.lease import acquire_lease
+    from trilith.ps.store.records.lease_record import LeaseHolder
 
     job, store = write_job(tmp_path), tmp_path / "store"
     holder = LeaseHolder.for_this_process("another job")

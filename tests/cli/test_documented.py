@@ -234,7 +234,7 @@ def test_the_ranker_of_the_readme_learns_from_its_sequence(
 def test_the_readme_has_the_ray_commands_of_the_cluster_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """These commands need AWS, so only the job runs here. tests/e2e/test_ray_up.py runs them on a local machine."""
+    """These commands need AWS, so only the job runs here. tests/e2e/ray_up/test_ray_up.py runs them on a local machine."""
     config = text_of(Path("cluster/config.yaml"))
     lines = re.findall(r"^ray .*", text_of(Path("README.md")), re.MULTILINE)
     assert [line.split()[1] for line in lines] == ["get-auth-token", "up", "exec", "down"]

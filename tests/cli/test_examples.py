@@ -13,8 +13,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.conditions import until
+from tests.e2e.closed_loop.test_http_loop import records_of, web_of
 from tests.e2e.serving import serving
-from tests.e2e.test_http_loop import records_of, web_of
 from trilith.cli.app import app
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job import load_job

@@ -16,8 +16,8 @@ from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_job_config
-from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import MANIFESTS
+from trilith.ps.store.records.lease_record import read_leases
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import row_wise_request
@@ -26,7 +26,7 @@ from trilith.serving.sharded.part import NO_BUCKETS, Part
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ps.store.rows import BucketRange
+    from trilith.ps.store.formats.rows import BucketRange
 
 pytestmark = pytest.mark.system
 

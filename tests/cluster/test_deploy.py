@@ -26,11 +26,11 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.lease import current_holder
-from trilith.ps.store.lease_record import read_leases
+from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD, block_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.snapshots import delete_snapshot
+from trilith.ps.store.records.lease import current_holder
+from trilith.ps.store.records.lease_record import read_leases
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system

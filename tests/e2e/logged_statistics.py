@@ -6,7 +6,7 @@ import pyarrow.compute as pc
 
 from tests.ingest.log.logs import writer
 from trilith.ingest.log.writer import LogSettings
-from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.model.columns.packed import pack_column, packed_column_name
 
 

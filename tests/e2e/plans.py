@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job.plan import Plan
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.model.assembly.assemble import ExampleSpec

@@ -12,7 +12,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:

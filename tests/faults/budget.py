@@ -22,7 +22,12 @@ if TYPE_CHECKING:
 STATE_VARIABLE = "TRILITH_FAULTS_STATE"
 NOT_SELECTED, UNFINISHED = "unselected", "unfinished"
 _COLUMNS = ("passed", "failed", "skipped", UNFINISHED, NOT_SELECTED)
-_WHOLE = ("tests/faults/", "tests/properties/", "tests/e2e/test_guard", "tests/e2e/test_ray_up")
+_WHOLE = (
+    "tests/faults/",
+    "tests/properties/",
+    "tests/e2e/operations/test_guard",
+    "tests/e2e/ray_up/test_ray_up",
+)
 # The kinds of tests, which get equal shares of the time, and the expected seconds of a test that has never run.
 _USUAL_S = {"unit": 5.0, "system": 30.0, "ray": 90.0}
 # A test with more than the default timeout is expected to take this share of it.

@@ -19,16 +19,16 @@ import pytest
 from tests.seeds import seed_of
 from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
 
 ALL = "TRILITH_FAULTS" in os.environ
 # Of these, every second one is mutated.

@@ -18,10 +18,8 @@ from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpoint
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.formats.block_file import read_block
 from trilith.ps.store.names import (
     base_name,
     block_name,
@@ -30,8 +28,10 @@ from trilith.ps.store.names import (
     snapshot_file_name,
 )
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.verify import verify_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

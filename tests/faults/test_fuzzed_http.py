@@ -17,9 +17,9 @@ from contextlib import closing, suppress
 import psutil
 import pytest
 
+from tests.e2e.closed_loop.test_closed_loop import LOOP, running_loop
+from tests.e2e.closed_loop.test_http_loop import web_of
 from tests.e2e.shop import FEATURES
-from tests.e2e.test_closed_loop import LOOP, running_loop
-from tests.e2e.test_http_loop import web_of
 from tests.seeds import seed_of
 from tests.web import DEADLINE_S
 

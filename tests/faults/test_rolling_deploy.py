@@ -19,8 +19,8 @@ import pytest
 
 from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
 from tests.conditions import until
+from tests.e2e.closed_loop.test_http_loop import records_of
 from tests.e2e.processes import start
-from tests.e2e.test_http_loop import records_of
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
 from trilith import Client

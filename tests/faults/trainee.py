@@ -25,7 +25,7 @@ from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.features.statistics import Statistics
 from trilith.model.recommender.tables import ITEMS
-from trilith.ps.store.maintenance import MaintenancePolicy
+from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ untested:
   - init_from\.state_dict
   - join\.(path|partitions|on_lost|lateness|idle|max_ahead|commit_every|memory|impressions|actions|examples)
   - .* (text|torch)
-  - cluster\.resources\.worker\.num_gpus  # it needs a PyTorch module; see tests/e2e/test_gpus.py
+  - cluster\.resources\.worker\.num_gpus  # it needs a PyTorch module; see tests/e2e/pytorch/test_gpus.py
   - bandit$|candidates$|label$  # they choose the task
 # These keys do not concern training, or not that on the test's records. They must change the resolved job.
 not trained:

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.conditions import until
+from tests.e2e.closed_loop.test_closed_loop import LOOP
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import ROOT, start
 from tests.e2e.shop import FEATURES, USER, item_attributes, shop_job, train
-from tests.e2e.test_closed_loop import LOOP
 from tests.more import extra_cases
 from tests.web import DEADLINE_S, Web
 from trilith import Client

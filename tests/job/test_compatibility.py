@@ -21,7 +21,7 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
 from trilith.job.schema.compatibility_table import IGNORED, LIMITED, REJECTED
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.tools.backtest.run import backtest_plan
 from trilith.tools.compare.configurations import JobVariant, trial_configs
 

@@ -10,7 +10,7 @@ import pytest
 from pyarrow import feather
 
 from tests.ingest.sources.tf_examples import tfrecords
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.job.opening.file import all_columns_reader, detect_format
 from trilith.job.opening.formats import FILE_FORMATS, FORMATS
 from trilith.job.schema.event_source import FilesSource

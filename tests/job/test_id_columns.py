@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.base.clock import ManualClock
-from trilith.ingest.sources import id_fields
+from trilith.ingest.sources.csv import id_fields
 from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan

@@ -16,13 +16,13 @@ import trilith
 from tests.ingest.sources.tf_examples import tfrecords
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock, SystemClock
-from trilith.cluster.coordinator.ownership import Partitions
-from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.sharing import Sharing
+from trilith.cluster.coordinator.partitions.ownership import Partitions
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism
+from trilith.cluster.coordinator.partitions.sharing import Sharing
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources import shuffled
-from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.ordering import shuffled
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.stream import iter_passes, open_stream

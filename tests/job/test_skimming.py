@@ -14,9 +14,9 @@ import pytest
 from tests.seeds import seed_of
 from tests.worker.pacing import EveryNth
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import RecordParser
-from trilith.ingest.sources.id_fields import skim_fields
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import RecordParser
+from trilith.ingest.sources.csv.id_fields import skim_fields
 from trilith.ingest.sources.staged import source_for_partitions
 from trilith.ingest.stream.events import row_text
 from trilith.job import parse_job
@@ -51,7 +51,7 @@ SECTIONS = {
 @pytest.fixture(autouse=True)
 def _small_chunks(monkeypatch):
     monkeypatch.setitem(DelimitedReader.__init__.__kwdefaults__, "chunk_rows", 23)
-    monkeypatch.setattr("trilith.ingest.sources.delimited_text._LEAST_FOR_IDS", 10)
+    monkeypatch.setattr("trilith.ingest.sources.csv.delimited_text._LEAST_FOR_IDS", 10)
     monkeypatch.setattr("trilith.worker.stream.reader._PARSED_AT_ONCE", 30)
     monkeypatch.setattr(stream, "batches_per_read", lambda *_: 1)
 

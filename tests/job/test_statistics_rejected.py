@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.base.errors import IncompatibleModelError
-from trilith.cluster.coordinator.recovery import check_plan
+from trilith.cluster.coordinator.checkpointing.recovery import check_plan
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError

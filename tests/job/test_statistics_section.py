@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 
 from tests.conditions import until
+from tests.e2e.closed_loop.test_closed_loop import LOOP
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.serving import serving
-from tests.e2e.test_closed_loop import LOOP
 from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError

@@ -17,8 +17,8 @@ from tests.ingest.kafka.mock_cluster import mock_cluster
 from tests.ingest.kafka.registry import avro_record, compile_protos, fake_registry
 from tests.ingest.kafka.schema_topics import Topics
 from tests.ingest.sources.tf_examples import encode, tfrecords
-from trilith.cluster.coordinator.deletion_requests import resolve_ids
-from trilith.ingest.sources.files import find_files
+from trilith.cluster.coordinator.deletion.deletion_requests import resolve_ids
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.model_recipe import ModelRecipe
 from trilith.job.opening.file import all_columns_reader

@@ -15,10 +15,10 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.spec_builder import build_spec
 from trilith.model.models.pytorch.module import persistent_buffers
 from trilith.ps.dense.store import DenseStore
-from trilith.ps.store.compatibility import find_incompatibilities
-from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.compatibility import find_incompatibilities
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.module_change import module_change
 
 torch = pytest.importorskip("torch")
 

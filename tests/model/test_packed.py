@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.sources.stored_columns import ColumnSelector, column_names
+from trilith.ingest.sources.nested.stored_columns import ColumnSelector, column_names
 from trilith.model.columns.packed import (
     pack_column,
     packed_column_name,

@@ -20,8 +20,8 @@ from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.spec import ShardSpec
-from trilith.ps.store.compatibility import find_incompatibilities
-from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.compatibility import find_incompatibilities
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 from trilith.ps.stream import Span
 from trilith.worker.learning.step import compute_step

@@ -14,7 +14,7 @@ from trilith.model.recent_examples import MOST_BYTES, MOST_EXAMPLES, LabelColumn
 from trilith.ps.features import FeatureDescription
 from trilith.ps.labels import LabelTarget
 from trilith.ps.store.description import ModelDescription
-from trilith.ps.store.envelope import FileKind, encode_record
+from trilith.ps.store.formats.envelope import FileKind, encode_record
 
 USER = FeatureDescription("user", "categorical", (("column", "uid"),), "default", 1)
 TAGS = FeatureDescription("tags", "multi_valued", (("column", "tags"),), "default", 2)

@@ -10,7 +10,7 @@ import pytest
 from tests.model.module_versions import FEATURES, REPLACED, Version
 from trilith.model.models.pytorch.buffers import decode_buffer, encode_buffer
 from trilith.model.models.pytorch.changes.trace import Trace
-from trilith.ps.store.module_change import ModuleChange
+from trilith.ps.store.changes.module_change import ModuleChange
 
 
 @pytest.fixture(scope="module")

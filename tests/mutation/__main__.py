@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 TESTS = (
     *(f"{package.removeprefix('trilith/')}/test_*.py" for package in PACKAGES),
     "job/test_job_store.py",
-    "e2e/test_warm_start.py",
-    "e2e/test_earlier_stores.py",
-    "e2e/test_unusable_data.py",
+    "e2e/changes/test_warm_start.py",
+    "e2e/changes/test_earlier_stores.py",
+    "e2e/sources/test_unusable_data.py",
 )
 
 

@@ -21,11 +21,11 @@ from hypothesis import strategies as st
 
 from tests.worker.command import make_open_stream
 from tests.worker.learning import TABLE, LonelyWorker
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
@@ -39,7 +39,7 @@ from trilith.ps.table import TableSpec
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
 
 FEATURES = FeatureSpec(
     (Categorical("user", "user", 1), Categorical("item", "item", 2), Numeric("price", "price"))

@@ -14,11 +14,11 @@ import pyarrow as pa
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.passes import (
+from trilith.ingest.sources.ordering.ordered import OrderedReader
+from trilith.ingest.sources.ordering.passes import (
     SourcePass,
     partition_name_in_pass,
     pass_number,

@@ -3,7 +3,7 @@
 from copy import deepcopy
 from dataclasses import replace
 
-from trilith.ps.store.rows import merge_newest
+from trilith.ps.store.formats.rows import merge_newest
 
 
 def assemble_base(pieces):

@@ -14,8 +14,8 @@ from trilith.ps.block.header import merge_into_base_header
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Kalman
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store.combined_header import combine_shard_headers
-from trilith.ps.store.inspection import estimate_occurrences
+from trilith.ps.store.formats.combined_header import combine_shard_headers
+from trilith.ps.store.reading.inspection import estimate_occurrences
 from trilith.ps.stream import Span
 from trilith.ps.table import Table
 from trilith.ps.table.spec import SlotPolicy, TableSpec

@@ -16,7 +16,7 @@ from trilith.ps.messages import Origin
 from trilith.ps.optimizers import QuantileSketch, RunningMean, Sgd
 from trilith.ps.optimizers.quantiles import ROW_WIDTH, SCORES, sample_columns
 from trilith.ps.shard.spec import ShardSpec
-from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 from trilith.ps.table.spec import TableSpec
 

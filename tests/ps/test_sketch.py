@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.ps.admission_filters import add, counting_filter
 from tests.ps.fids import fids_of
 from trilith.ps.kernels.sketch import KEYS, PERIOD
-from trilith.ps.store.inspection import estimate_occurrences as reference
+from trilith.ps.store.reading.inspection import estimate_occurrences as reference
 
 
 @given(

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from trilith.base.errors import CorruptFileError
-from trilith.ps.store.envelope import FileKind
+from trilith.ps.store.formats.envelope import FileKind
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.verify import verify_store
-from trilith.ps.store.versioned import VersionedRecord
-from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.versioned import VersionedRecord
+from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.withdrawals import Cause, ServedWithdrawals, WithdrawalChange, Withdrawals
 
 

@@ -15,7 +15,7 @@ import trilith
 from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
-from tests.e2e.test_recipe import description_in, recipe_in
+from tests.e2e.modeling.test_recipe import description_in, recipe_in
 from tests.ps.pieces import assemble_base
 from tests.released.archives import extract_release, records_of
 from tests.released.commands import run_train, scores, verify
@@ -28,8 +28,8 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.whole_shard import read_shard_pieces
+from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.reading.whole_shard import read_shard_pieces
 from trilith.serving.replica.served_blocks import make_block_preprocessor
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.rpc.tokens import ClientToken
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.store.rows import bucket_ranges, rows_in_buckets
+from trilith.ps.store.formats.rows import bucket_ranges, rows_in_buckets
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.model.model import Model
-    from trilith.ps.store.rows import BucketRange
+    from trilith.ps.store.formats.rows import BucketRange
 
 SHARDS = 2
 FM = partial(build_model, "fm", SPEC.layout, {"dim": 4})

@@ -15,8 +15,8 @@ from tests.serving.world import CONTEXT, DEADLINE_S, MODEL, SPEC, TWO, make_mode
 from trilith.base.errors import JobBusyError
 from trilith.ps.deletions import Deletions
 from trilith.ps.net.routing_table import RoutingTable
-from trilith.ps.store.deletions import write_deletions
-from trilith.ps.store.withdrawals import write_withdrawals
+from trilith.ps.store.records.deletions import write_deletions
+from trilith.ps.store.records.withdrawals import write_withdrawals
 from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 from trilith.serving import replica_process
 from trilith.serving.background_task import BackgroundTask

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from tests.simulation.store import MemoryStore
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
+from trilith.ps.store.lifecycle.retention import prune
 from trilith.ps.store.names import manifest_name
-from trilith.ps.store.retention import prune
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.settings import KeepSection
 from trilith.serving.server.served_models import FollowedModel
 

@@ -22,20 +22,21 @@ from tests.simulation.stream import Stream, plan_for
 from tests.simulation.threads import Event, Future, WaitQueue
 from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.cluster.admin.job_target import JobTarget
-from trilith.cluster.coordinator import holds, ownership, trainers
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
-from trilith.cluster.coordinator.parallelism import WorkerLimit
+from trilith.cluster.coordinator.partitions import ownership
+from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
+from trilith.cluster.coordinator.publishing import holds, trainers
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.engine import checkpoint_store
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
-from trilith.ps.store import size_limit
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.lease import LEASE_S
-from trilith.ps.store.maintenance import MaintenancePolicy
+from trilith.ps.store.lifecycle import size_limit
+from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy
+from trilith.ps.store.records.lease import LEASE_S
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.serving import replica_process
 from trilith.serving.server import model_set

@@ -26,7 +26,7 @@ from tests.simulation import threads
 from tests.simulation.scheduler import Scheduler, describe
 from trilith.base import clock, priority
 from trilith.base.allocator import trim_heap
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.records.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.scheduler import Process
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.ps.store.tasks import run_tasks_serially
+from trilith.ps.store.merging.tasks import run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster, Instance
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.store.location import Location
-    from trilith.ps.store.tasks import StoreTask
+    from trilith.ps.store.merging.tasks import StoreTask
 
 # How long to wait for new processes to start.
 _START_S = 2.0

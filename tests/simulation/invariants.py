@@ -25,10 +25,10 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator import barrier
+from trilith.cluster.coordinator.checkpointing import barrier
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
-from trilith.cluster.coordinator.leaders import LeaderRegistry
 from trilith.cluster.coordinator.operations import rollback
+from trilith.cluster.coordinator.state.leaders import LeaderRegistry
 from trilith.ps.server import concurrent_shard
 from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.shard.shard import Shard
@@ -36,8 +36,8 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import DELETIONS, MANIFESTS, RETIRED, WITHDRAWALS
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.retired import load_retired_offsets
+from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.serving import replica_process
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica

@@ -19,7 +19,7 @@ from trilith.ingest.events_service.catalog import JobCatalog
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.job import parse_job
 from trilith.job.planner import resolve_job_config
-from trilith.ps.store.withdrawals import read_withdrawals
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.ps.withdrawals import Cause
 
 if TYPE_CHECKING:

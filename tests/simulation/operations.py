@@ -10,7 +10,7 @@ from tests.simulation.invariants import BARRIER, DURABLE
 from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, DELETIONS, MANIFESTS, WITHDRAWALS
-from trilith.ps.store.serving_record import read_serving_record
+from trilith.ps.store.records.serving_record import read_serving_record
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:

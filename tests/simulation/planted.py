@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from trilith.cluster.coordinator import barrier
-from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
-from trilith.cluster.coordinator.leadership import LeaderElector
-from trilith.cluster.coordinator.members import Members
+from trilith.cluster.coordinator.checkpointing import barrier
+from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.operations import resharding, rollback
-from trilith.cluster.coordinator.withdrawals import WithdrawalList
+from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
+from trilith.cluster.coordinator.shards.leadership import LeaderElector
+from trilith.cluster.coordinator.state.members import Members
 from trilith.ingest.events_service.catalog import JobCatalog
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.ps.server import saving

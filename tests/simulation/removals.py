@@ -9,8 +9,8 @@ import numpy as np
 from tests.simulation.served import challenger_of
 from tests.simulation.stream import TABLE, fids_of_group
 from trilith.model.fids import IDENTITY_MASK
-from trilith.ps.store.deletions import read_deletions
-from trilith.ps.store.withdrawals import read_withdrawals
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.ps.withdrawals import WithdrawalChange
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import numpy as np
 from tests.simulation.challenger import NAME
 from tests.simulation.layers import layer_counts
 from tests.simulation.stream import TABLE, counts_for_shard, counts_in, expected_counts
-from trilith.ps.store.rows import bucket_ranges
+from trilith.ps.store.formats.rows import bucket_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

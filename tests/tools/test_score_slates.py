@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 
 from tests.cluster.recipes import rows, run
+from tests.e2e.retrieval.test_recommend import SERVE, catch_up
 from tests.e2e.shop import FIRST_S, ITEM, USER, open_job_store, query, records, shop_job, train
-from tests.e2e.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.base.clock import SystemClock
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS

@@ -10,8 +10,12 @@ from typing import TYPE_CHECKING
 from tests.worker.elsewhere import TIMEOUT_S
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.members import Members
-from trilith.ingest.sources.passes import SourcePass, partition_name_in_pass, skipped_ranges_in_pass
+from trilith.cluster.coordinator.state.members import Members
+from trilith.ingest.sources.ordering.passes import (
+    SourcePass,
+    partition_name_in_pass,
+    skipped_ranges_in_pass,
+)
 from trilith.model.models.registry import build_model
 from trilith.worker.learner_factory import ModelParts
 from trilith.worker.loop import WorkerLoop

@@ -18,7 +18,7 @@ from tests.worker.learning import SECOND_US, TABLE, LonelyWorker
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, identity
 from tests.worker.streams import ListSource
 from trilith.base.errors import ShardUnavailableError
-from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.models.registry import build_model
 from trilith.ps.shard.shard import Shard, ShardSpec

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.members import Members
+from trilith.cluster.coordinator.state.members import Members
 from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows

@@ -19,7 +19,7 @@ from tests.worker.learning import (
     with_overflowing_inputs,
 )
 from trilith.base.errors import TableFullError
-from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import partition_name_in_pass
 from trilith.worker.accounting.ledger import Ledger
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import _drop_already_counted

@@ -16,7 +16,7 @@ from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.job.errors import JobFileError
 from trilith.model.columns.missing import USUAL_MISSING
-from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving.requests import compact_request, row_wise_request
 from trilith.serving.server.traffic_split import TrafficSplit, split_key
 from trilith.worker.metrics.earnings import Earnings

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.e2e.test_many_workers import shared_user
+from tests.e2e.training.test_many_workers import shared_user
 from trilith.base.clock import ManualClock
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient

@@ -10,7 +10,7 @@ import pytest
 from experiments.online_model import OnlineModel
 from experiments.streams import synthetic
 from tests.model.pipelines import pipeline_of
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec
 from trilith.model.batch import Batch, Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.features import FeatureLayout

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from trilith.api.progress_line import progress_line
 from trilith.base.errors import SpecError
-from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 _DAY_S = 86_400.0
 _START_US = 1_735_689_600_000_000  # 2025-01-01T00:00:00Z

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.api.table_data import TableData, stream_offset_count
-from trilith.ingest.sources.passes import passes_done
+from trilith.ingest.sources.ordering.passes import passes_done
 from trilith.job.recipe.definition import model_definition
 from trilith.job.recipe.resolve import stored_recipe
 from trilith.job.recipe.shuffle import shuffle_rule
@@ -62,7 +62,7 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
 
 def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bool:
     """Return whether a job would shuffle a file with a table's rows."""
-    from trilith.ingest.sources.order_check import check_order
+    from trilith.ingest.sources.ordering.order_check import check_order
 
     rule = shuffle_rule(job, plan)
     if rule is not None and (stored := _newest_checkpoint(plan)):
@@ -85,7 +85,7 @@ def _newest_checkpoint(plan: Plan) -> tuple[Location, Manifest] | None:
 
 def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
-    from trilith.ps.store.retired import load_retired_offsets
+    from trilith.ps.store.records.retired import load_retired_offsets
 
     stored = _newest_checkpoint(plan)
     positions = load_retired_offsets(stored[0], stored[1].positions) if stored else {}

@@ -20,7 +20,7 @@ from trilith.job.spec_builder import build_spec
 if TYPE_CHECKING:
     from trilith.api.inline.saving import EngineCopy
     from trilith.api.model_keys import Keys
-    from trilith.ps.store.definition import Definition
+    from trilith.ps.store.records.definition import Definition
 
 
 def load(

@@ -29,8 +29,8 @@ from trilith.base.interrupts import deferred_interrupts
 from trilith.engine.storing import save_engine_to_store
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.definition import DATA_FOLDER, imported_names, model_definition
-from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.definition import Definition, read_definition
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -14,8 +14,8 @@ from trilith.base.errors import FileMissingError, NoStoreError, SpecError, Trili
 from trilith.job import load_job
 from trilith.job.recipe.definition import imported_names, model_definition
 from trilith.job.schema.document import read_document, url_or_path
-from trilith.ps.store.definition import read_definition
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.definition import read_definition
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -15,7 +15,7 @@ from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.drawn_negatives import NegativeSampler
 from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
-from trilith.ingest.sources.stored_columns import find_column
+from trilith.ingest.sources.nested.stored_columns import find_column
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.data_notes.notes import collect_data_warnings

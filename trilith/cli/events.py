@@ -119,9 +119,9 @@ class _SkippedRecords:
 
 
 def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
-    from trilith.ingest.sources.json_records import parse_object_leniently
-    from trilith.ingest.sources.object_lines import iter_json_records
-    from trilith.ingest.sources.records import printable_text
+    from trilith.ingest.sources.formats.json_records import parse_object_leniently
+    from trilith.ingest.sources.text.object_lines import iter_json_records
+    from trilith.ingest.sources.text.records import printable_text
 
     stream = typer.get_binary_stream("stdin")
     for number, record in enumerate(iter_json_records(iter(stream.readline, b""))):
@@ -136,7 +136,7 @@ def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
 def _read_batches(
     path: str, kind: str | None, left_out: _SkippedRecords
 ) -> Iterator[pa.RecordBatch]:
-    from trilith.ingest.sources.files import find_files
+    from trilith.ingest.sources.file_access.files import find_files
     from trilith.job.opening.file import all_columns_reader
 
     for file in find_files(path):

@@ -89,9 +89,9 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
-    from trilith.ps.store.deletions import follow_deletions
-    from trilith.ps.store.versioned import poll_in_background
-    from trilith.ps.store.withdrawals import refresh_withdrawals
+    from trilith.ps.store.records.deletions import follow_deletions
+    from trilith.ps.store.records.versioned import poll_in_background
+    from trilith.ps.store.records.withdrawals import refresh_withdrawals
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url

@@ -194,7 +194,7 @@ def init(
     from trilith.base.jit.compilation import on_first_compile
     from trilith.base.redaction import redact_url
     from trilith.cli.terminal.console import make_console
-    from trilith.ingest.sources.shop_exports import shop_exports
+    from trilith.ingest.sources.items.shop_exports import shop_exports
     from trilith.job.opening.catalog import count_catalog
     from trilith.job.planner import resolve_job_config
     from trilith.job.schema.job_file import parse_job

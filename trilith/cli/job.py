@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from trilith.cluster.coordinator.recovery import FittedPlan
+    from trilith.cluster.coordinator.checkpointing.recovery import FittedPlan
     from trilith.job.data_notes.data_facts import ColumnFacts, DataFacts
     from trilith.job.plan import JobConfig
     from trilith.model.models.options import ModelOptions
@@ -61,7 +61,7 @@ def validate(
       trilith job validate my-job.yaml --json | jq .data.columns
     """
     from trilith.cli.terminal.console import make_console
-    from trilith.cluster.coordinator.recovery import check_plan
+    from trilith.cluster.coordinator.checkpointing.recovery import check_plan
     from trilith.ingest.errors import SourceError
     from trilith.job import load_job
     from trilith.job.data_notes.notes import collect_data_warnings

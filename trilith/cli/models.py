@@ -99,7 +99,7 @@ def add(
     """
     from trilith.base.local_path import resolve_local_path
     from trilith.job import load_job
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
     job = load_job(job_file)
     if store and "://" not in store:

@@ -49,7 +49,7 @@ def check_outputs(job_file: Path, *outputs: Path | None) -> None:
 
 def check_not_input(file: Path, folder: Path, *inputs: str | None) -> None:
     """Raise BadParameter if a file is among the inputs: files, folders or patterns relative to `folder`."""
-    from trilith.ingest.sources.files import would_include
+    from trilith.ingest.sources.file_access.files import would_include
     from trilith.job.schema.document import url_or_path
 
     for given in filter(None, inputs):

@@ -107,8 +107,8 @@ def parse_candidates(given: str, columns: Mapping[str, Any]) -> list[dict[str, F
 
 
 def _parse_json_objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
-    from trilith.ingest.sources.json_records import parse_object_leniently
-    from trilith.ingest.sources.object_lines import ObjectLines
+    from trilith.ingest.sources.formats.json_records import parse_object_leniently
+    from trilith.ingest.sources.text.object_lines import ObjectLines
 
     found: list[dict[str, FeatureValue]] = []
     data = data.removeprefix(codecs.BOM_UTF8)

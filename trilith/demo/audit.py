@@ -19,7 +19,7 @@ from trilith.model.record_kinds import Kind, is_kind
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 
 if TYPE_CHECKING:
     from pathlib import Path

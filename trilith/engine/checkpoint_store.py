@@ -24,18 +24,18 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.definition import Definition, write_definition
-from trilith.ps.store.deletions import read_deletions, write_deletions
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.lease import StoreLease
-from trilith.ps.store.lease_record import LeaseHolder
-from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
+from trilith.ps.store.lifecycle.maintenance import Maintenance, MaintenancePolicy
+from trilith.ps.store.merging.tasks import run_tasks_serially
 from trilith.ps.store.names import ORIGIN
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.definition import Definition, write_definition
+from trilith.ps.store.records.deletions import read_deletions, write_deletions
+from trilith.ps.store.records.lease import StoreLease
+from trilith.ps.store.records.lease_record import LeaseHolder
+from trilith.ps.store.records.serving_record import read_serving_record, write_serving_record
+from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.resume import Restorer
-from trilith.ps.store.serving_record import read_serving_record, write_serving_record
-from trilith.ps.store.tasks import run_tasks_serially
-from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.writer import StoreWriter
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.errors import WorkerStateError
@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from trilith.model.recent_examples import RecentExamples
     from trilith.ps.deletions import Deletions
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.lifecycle.retention import PrunePlan
     from trilith.ps.store.manifest import Manifest, ShardChain
-    from trilith.ps.store.retention import PrunePlan
-    from trilith.ps.store.serving_record import ServingRecord
+    from trilith.ps.store.merging.tasks import RunTasks
+    from trilith.ps.store.records.serving_record import ServingRecord
     from trilith.ps.store.settings import InitFromSection, StoreSection
-    from trilith.ps.store.tasks import RunTasks
     from trilith.ps.store.writer import WrittenEpoch
     from trilith.ps.stream import Positions
     from trilith.ps.withdrawals import Withdrawals
@@ -85,7 +85,7 @@ class CheckpointStore:
     ) -> None:
         """Lock the checkpoint store for writing. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
-        See ps.store.lease_record for `is_replaced` and ps.store.maintenance for `on_kept`. `run_tasks` runs
+        See ps.store.records.lease_record for `is_replaced` and ps.store.lifecycle.maintenance for `on_kept`. `run_tasks` runs
         compaction and resharding.
         """
         self._plan = plan
@@ -368,7 +368,7 @@ class CheckpointStore:
 
     def save_partition_names(self, names: Sequence[str]) -> None:
         """Write the names of a topic's partitions. Raises FencedError, StoreUnavailableError."""
-        from trilith.ps.store.partition_names import write_partition_names
+        from trilith.ps.store.records.partition_names import write_partition_names
 
         self._lease.check()
         write_partition_names(self.location, names)

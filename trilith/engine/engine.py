@@ -12,7 +12,7 @@ import xxhash
 from trilith.base.metrics import sum_records
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
-from trilith.ingest.sources.passes import pass_number, positions_in_all_passes
+from trilith.ingest.sources.ordering.passes import pass_number, positions_in_all_passes
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream

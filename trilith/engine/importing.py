@@ -17,7 +17,7 @@ from trilith.base.arrays import F32, I64, U64, Bool
 from trilith.base.errors import SpecError
 from trilith.base.units import RoutineMessage
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.sources.files import READ_ERRORS, find_files
+from trilith.ingest.sources.file_access.files import READ_ERRORS, find_files
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import ModelSpec
 from trilith.job.plan import Plan
@@ -37,13 +37,13 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.shard.shard import NOT_SEEN_S, Shard
 from trilith.ps.state.names import encode_names
-from trilith.ps.store.base_format import section_ends
-from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.base_format import section_ends
+from trilith.ps.store.formats.base_writer import BaseWriter
+from trilith.ps.store.formats.rows import BUCKETS, bucket_ranges, empty_delta, row_buckets
 from trilith.ps.store.location import Location
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.rows import BUCKETS, bucket_ranges, empty_delta, row_buckets
 from trilith.ps.store.settings import InitFromSection
 from trilith.ps.table.spec import TableSpec
 

@@ -11,7 +11,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.memory import TABLE_PREFIX
-from trilith.ingest.sources.passes import partition_name_in_pass, pass_number, strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import (
+    partition_name_in_pass,
+    pass_number,
+    strip_pass_suffix,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -15,17 +15,17 @@ from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
 from trilith.model.recent_examples import read_intact_examples
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.formats.block_file import write_block
+from trilith.ps.store.lifecycle.retention import prune
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.ps.store.resume import Restorer
-from trilith.ps.store.retention import prune
-from trilith.ps.store.retired import load_retired_offsets
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
-from trilith.ps.store.snapshots import create_snapshot
-from trilith.ps.store.withdrawals import read_withdrawals
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.accounting.state import read_worker_state
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.checkpoint import Checkpoint
-    from trilith.ps.store.definition import Definition
     from trilith.ps.store.location import Location
+    from trilith.ps.store.records.definition import Definition
 
 Notify = Callable[[str], None]
 

@@ -14,20 +14,20 @@ from trilith.base.errors import (
     SpecError,
 )
 from trilith.base.redaction import redact_url
-from trilith.ingest.sources.passes import LABELS, partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pass
 from trilith.job.changes.review import Use, review_change
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compatibility import find_incompatibilities, scorer_tables
+from trilith.ps.store.changes.compatibility import find_incompatibilities, scorer_tables
+from trilith.ps.store.changes.module_change import module_change
+from trilith.ps.store.changes.transfer import TransferFilter, transfer_differences
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.module_change import module_change
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.partition_names import read_partition_names, write_partition_names
-from trilith.ps.store.reshard import reshard_bases
+from trilith.ps.store.records.partition_names import read_partition_names, write_partition_names
+from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.retired import load_retired_offsets
-from trilith.ps.store.transfer import TransferFilter, transfer_differences
-from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
 
@@ -142,7 +142,7 @@ def write_warm_start(
 ) -> Manifest:
     """Write a warm start's weights to the job's store as full snapshots. Return their uncommitted manifest.
 
-    `at` is an unused model version with the caller's fencing token. See ps.store.reshard for memory use.
+    `at` is an unused model version with the caller's fencing token. See ps.store.merging.reshard for memory use.
     Raises SpecError or StoreError.
     """
     if not isinstance(start, StoreStart):

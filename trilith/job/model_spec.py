@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.definition import Definition
+    from trilith.ps.store.records.definition import Definition
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.recommend.in_training import TrainingRecommender

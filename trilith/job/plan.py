@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.source import Source
     from trilith.job.data_sample import DataSample
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
     from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.guard.settings import GuardSection

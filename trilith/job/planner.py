@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.source import Source
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel
 
 
@@ -121,7 +121,7 @@ def open_for_training(
     events_at: str | None = None,
 ) -> Source:
     """Open a job's source with the columns that its examples and metrics need. See resolve_plan()."""
-    from trilith.ingest.sources.id_fields import IdColumns
+    from trilith.ingest.sources.csv.id_fields import IdColumns
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged_source
 

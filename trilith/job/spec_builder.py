@@ -44,7 +44,7 @@ from trilith.model.features.spec import FeatureSpec, describe_features
 from trilith.model.pipeline import find_module_core
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
-from trilith.ps.store.definition import Definition
+from trilith.ps.store.records.definition import Definition
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.served_scores import ServedScores
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.event_keys import UniqueEvents
 

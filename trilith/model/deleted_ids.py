@@ -25,7 +25,7 @@ from trilith.model.recommender.tables import (
     hidden_item_fids,
 )
 from trilith.ps.deletions import is_among
-from trilith.ps.store.rows import mix64
+from trilith.ps.store.formats.rows import mix64
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

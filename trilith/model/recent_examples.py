@@ -15,11 +15,11 @@ from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, slot_prefix
 from trilith.ps.block.fields import FieldReader
 from trilith.ps.features import FeatureDescription, feature_differences
 from trilith.ps.labels import LabelTarget
-from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.changes.label_change import kept_labels, redefined_labels, renamed_inputs
 from trilith.ps.store.description import ModelDescription
-from trilith.ps.store.envelope import FileKind, decode_record, encode_record
-from trilith.ps.store.label_change import kept_labels, redefined_labels, renamed_inputs
+from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import RECENT_EXAMPLES
+from trilith.ps.store.records.deletions import read_deletions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.sources.passes import LABELS, pass_number
+from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.record_kinds import Kind

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import WorkerError
-from trilith.ingest.sources.passes import LABELS, pass_number
+from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.sources.shuffled import COUNTS_BLOCK
+from trilith.ingest.sources.ordering.shuffled import COUNTS_BLOCK
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.hashing import hash_uniform
 from trilith.model.assembly.assemble import concat_batches, select_rows

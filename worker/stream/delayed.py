@@ -24,7 +24,7 @@ from trilith.ingest.joiner.delayed import (
     delay_column,
     with_delay_columns,
 )
-from trilith.ingest.sources.passes import (
+from trilith.ingest.sources.ordering.passes import (
     LABELS,
     partition_name_in_pass,
     pass_number,

@@ -20,8 +20,8 @@ import numpy as np
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
-from trilith.ingest.sources.parts import FilePart
-from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.events import KEY_BITS
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch

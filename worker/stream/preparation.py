@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delay_columns
-from trilith.ingest.sources.passes import LABELS, pass_number
+from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.events import NO_TIME, replace_bad_times
 from trilith.ingest.stream.joiner_marks import is_tallied, tally_kinds
 from trilith.model.assembly.assemble import AssembledBatch, select_rows

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
-from trilith.ingest.sources.passes import skipped_ranges_in_pass
+from trilith.ingest.sources.ordering.passes import skipped_ranges_in_pass
 from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.events import replace_bad_times
 from trilith.model.assembly.assemble import ExampleSpec

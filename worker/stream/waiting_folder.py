@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_hexdigest
 
-from trilith.ingest.sources.passes import LABELS, pass_number, strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import LABELS, pass_number, strip_pass_suffix
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

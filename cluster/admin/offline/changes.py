@@ -11,11 +11,10 @@ from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.deletions import read_deletions, write_deletions
 from trilith.ps.store.inventory import manifest_file_names
-from trilith.ps.store.lease import acquire_lease, current_holder
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.lifecycle.retention import prune as prune_store
 from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.names import (
     BASES,
     BLOCKS,
@@ -28,17 +27,18 @@ from trilith.ps.store.names import (
     WITHDRAWALS,
     manifest_name,
 )
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.retention import prune as prune_store
-from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.store.records.deletions import read_deletions, write_deletions
+from trilith.ps.store.records.lease import acquire_lease, current_holder
+from trilith.ps.store.records.lease_record import LeaseHolder
+from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.clock import Clock
-    from trilith.ps.store.lease import Lease
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.records.lease import Lease
     from trilith.ps.store.settings import KeepSection
 
 # Long enough to delete many files. A command killed on another machine blocks the store for this long; one

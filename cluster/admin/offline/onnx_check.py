@@ -14,9 +14,9 @@ from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.models.pytorch.model import ModuleModel
 from trilith.model.recent_examples import read_recent_examples
+from trilith.ps.store.changes.label_change import renamed_inputs
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.label_change import renamed_inputs
-from trilith.ps.store.reset_filter import build_reset_filter
 
 if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec

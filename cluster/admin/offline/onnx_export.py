@@ -29,9 +29,9 @@ from trilith.model.graph import GraphInputs, Value, concat_tensors
 from trilith.model.pipeline import Pipeline
 from trilith.model.value import EXPECTED_VALUE, ValueFormula
 from trilith.ps.admission import AdmitAll
+from trilith.ps.store.changes.label_change import describe_label_changes
+from trilith.ps.store.changes.label_plan import plan_labels
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.label_change import describe_label_changes
-from trilith.ps.store.label_plan import plan_labels
 from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:

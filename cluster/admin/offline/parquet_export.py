@@ -26,15 +26,15 @@ from trilith.base.units import format_duration
 from trilith.ps.state.counters import decode_counters
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
-from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
-from trilith.ps.store.deletions import read_deletions
-from trilith.ps.store.inspection import (
+from trilith.ps.store.formats.rows import select_rows
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.reading.inspection import (
     counter_tables,
     embedding_tables,
     inspectable_state_tables,
     unexpired_mask,
 )
-from trilith.ps.store.rows import select_rows
+from trilith.ps.store.records.deletions import read_deletions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ps.store import verify
+    from trilith.ps.store.reading import verify
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
-from trilith.ps.store.lease_record import active_lease, newest_lease, read_leases
 from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease_record import active_lease, newest_lease, read_leases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, ReshardReport
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
-    from trilith.ps.store.diff import CheckpointDiff
-    from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.reading.diff import CheckpointDiff
+    from trilith.ps.store.records.lease_record import LeaseHolder, LeaseRecord
     from trilith.ps.withdrawals import WithdrawalChange
 
     # Called with the current progress text.
@@ -125,7 +125,7 @@ class OfflineStore:
         damaged.
         """
         from trilith.cluster.admin.offline.reports import build_verify_report
-        from trilith.ps.store.verify import verify_store
+        from trilith.ps.store.reading.verify import verify_store
 
         check_is_store(self.location)
         only = None if which is None else CheckpointCatalog(self.location).find(which)
@@ -136,7 +136,7 @@ class OfflineStore:
         self, fid: int, table: str | None, feature: str | None = None, *, at: str | None
     ) -> list[InspectedRow]:
         """Look up a feature ID in the checkpoint `at` (default: the newest)."""
-        from trilith.ps.store.inspection import inspect_fid
+        from trilith.ps.store.reading.inspection import inspect_fid
 
         manifest = self.manifest(at)
         if feature is not None:
@@ -153,7 +153,7 @@ class OfflineStore:
         at: str | None,
     ) -> list[InspectedSlot]:
         """Summarize one feature's embeddings in the checkpoint `at` (default: the newest)."""
-        from trilith.ps.store.inspection import inspect_slot
+        from trilith.ps.store.reading.inspection import inspect_slot
 
         manifest = self.manifest(at)
         if isinstance(slot, str):
@@ -162,12 +162,12 @@ class OfflineStore:
 
     def count_expired(self) -> dict[str, int]:
         """Return the number of expired rows per table in the newest checkpoint."""
-        from trilith.ps.store.inspection import count_expired
+        from trilith.ps.store.reading.inspection import count_expired
 
         return count_expired(self.location, self.manifest(None))
 
     def diff(self, before: str, after: str, *, on_progress: OnProgress) -> CheckpointDiff:
-        from trilith.ps.store.diff import diff_checkpoints
+        from trilith.ps.store.reading.diff import diff_checkpoints
 
         return diff_checkpoints(
             self.location,
@@ -198,7 +198,7 @@ class OfflineStore:
 
         `which` is an epoch or snapshot name, or None for the newest checkpoint. Raises NoCheckpointError.
         """
-        from trilith.ps.store.snapshots import create_snapshot
+        from trilith.ps.store.lifecycle.snapshots import create_snapshot
 
         check_is_store(self.location)
         if not is_snapshot_name(name) or name == LAST_GOOD:
@@ -226,7 +226,7 @@ class OfflineStore:
 
         Raises NoCheckpointError.
         """
-        from trilith.ps.store.snapshots import delete_snapshot
+        from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 
         check_is_store(self.location)
         pinned = CheckpointCatalog(self.location).take_inventory().pins.get(name)
@@ -236,11 +236,14 @@ class OfflineStore:
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
         from trilith.cluster.admin.offline.changes import hold_lease
-        from trilith.cluster.coordinator.deletion_requests import remaining_data, resolve_ids
+        from trilith.cluster.coordinator.deletion.deletion_requests import (
+            remaining_data,
+            resolve_ids,
+        )
         from trilith.model.recent_examples import read_intact_examples, write_recent_examples
-        from trilith.ps.store.definition import read_definition
-        from trilith.ps.store.deletions import read_deletions, write_deletions
-        from trilith.ps.store.serving_record import read_serving_record
+        from trilith.ps.store.records.definition import read_definition
+        from trilith.ps.store.records.deletions import read_deletions, write_deletions
+        from trilith.ps.store.records.serving_record import read_serving_record
 
         location, newest = self.location, self.manifest(None)
         try:
@@ -265,7 +268,7 @@ class OfflineStore:
     def change_withdrawals(self, change: WithdrawalChange) -> None:
         """Change the store's withdrawals, which frozen servers and the job's next run obey."""
         from trilith.cluster.admin.offline.changes import hold_lease
-        from trilith.ps.store.withdrawals import read_withdrawals, write_withdrawals
+        from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 
         above = CheckpointCatalog(self.location).newest_cursor().generation
         with hold_lease(self.location, "withdraw", above=above) as lease:

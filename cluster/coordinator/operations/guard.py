@@ -4,7 +4,7 @@ The guard checks the stream in intervals of event time (`guard.window`). These g
 windows that keep workers in step. An anomalous guard window starts a *hold*:
 1. Replicas stop applying updates.
 2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it. The models of other
-   jobs revert to the same event time (cluster.coordinator.holds).
+   jobs revert to the same event time (cluster.coordinator.publishing.holds).
 3. The alarm is logged and sent to the webhook.
 
 Training and checkpoints continue during a hold. The key `on_alarm` decides how the hold ends:
@@ -29,9 +29,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
 from trilith.base.formatting import summarize_reasons
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
-from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
@@ -40,11 +39,12 @@ from trilith.cluster.coordinator.operations.snapshot import (
 )
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
+from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.cluster.coordinator.reports import GuardStatus
-from trilith.cluster.coordinator.skip_ranges import skip_ranges_since
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.ingest.errors import WorkerError
+from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import GUARD, LAST_GOOD
-from trilith.ps.store.snapshots import delete_snapshot
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard

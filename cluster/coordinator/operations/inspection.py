@@ -9,8 +9,8 @@ import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.base.metrics import sum_records
-from trilith.cluster.coordinator.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
 from trilith.ps.block.row_order import row_sort_key
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.status import TableStats

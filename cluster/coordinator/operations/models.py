@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import JobBusyError, SpecError
 from trilith.base.redaction import redact_url
-from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.cluster.coordinator.model_choice import check_multi_model_support
-from trilith.cluster.coordinator.model_scores import model_scores, model_values
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations.model_scores import model_scores, model_values
+from trilith.cluster.coordinator.publishing.model_choice import check_multi_model_support
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.serving.predict.inputs import input_fields
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.coordinator.reports import TrainerState
-    from trilith.ps.store.serving_record import ModelSource, ServingRecord
+    from trilith.ps.store.records.serving_record import ModelSource, ServingRecord
     from trilith.serving.server.served_models import FollowedModel, ModelsReport, ModelStatus
 
 # How long to wait for the replicas to switch, which they do on their next heartbeat.

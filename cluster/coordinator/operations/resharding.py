@@ -8,12 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import ShardUnavailableError, SpecError
-from trilith.cluster.coordinator.barrier import paused_workers
-from trilith.cluster.coordinator.leaders import (
-    InstanceProcess,
-    ShardLeader,
-    make_deadline_extender,
-)
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
@@ -22,6 +17,11 @@ from trilith.cluster.coordinator.operations.snapshot import (
     commit_current_state,
 )
 from trilith.cluster.coordinator.reports import ReshardReport
+from trilith.cluster.coordinator.state.leaders import (
+    InstanceProcess,
+    ShardLeader,
+    make_deadline_extender,
+)
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import LOAD_S

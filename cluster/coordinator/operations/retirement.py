@@ -7,12 +7,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import OperationCancelledError, PsError
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.rollback import switch_to_checkpoint
 from trilith.cluster.coordinator.operations.snapshot import commit_current_state
-from trilith.ingest.sources.passes import partition_name_in_pass, pass_number, strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import (
+    partition_name_in_pass,
+    pass_number,
+    strip_pass_suffix,
+)
 from trilith.ps.store.names import retired_offsets_name
-from trilith.ps.store.retired import load_retired_offsets, write_retired_offsets
+from trilith.ps.store.records.retired import load_retired_offsets, write_retired_offsets
 from trilith.ps.stream import has_fingerprint
 
 if TYPE_CHECKING:

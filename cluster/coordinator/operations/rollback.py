@@ -17,9 +17,8 @@ from trilith.base.errors import (
     SpecError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
-from trilith.cluster.coordinator.leaders import make_deadline_extender
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (
@@ -27,14 +26,15 @@ from trilith.cluster.coordinator.operations.snapshot import (
     await_checkpoint,
     commit_current_state,
 )
+from trilith.cluster.coordinator.partitions.skip_ranges import merge_skip_ranges
 from trilith.cluster.coordinator.reports import RollbackReport
-from trilith.cluster.coordinator.skip_ranges import merge_skip_ranges
+from trilith.cluster.coordinator.state.leaders import make_deadline_extender
 from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
 from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.job.changes.review import Use, review_change
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
-from trilith.ps.store.reset_filter import build_reset_filter
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, current_stream_stage
 from trilith.worker.accounting.state import read_worker_state

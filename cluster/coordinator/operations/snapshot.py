@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, summarize_checkpoint
-from trilith.ps.store.maintenance import PAUSE_TIMEOUT_S
+from trilith.ps.store.lifecycle.maintenance import PAUSE_TIMEOUT_S
+from trilith.ps.store.lifecycle.snapshots import create_snapshot as pin_snapshot
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
-from trilith.ps.store.snapshots import create_snapshot as pin_snapshot
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock

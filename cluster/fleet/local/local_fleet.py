@@ -16,8 +16,8 @@ from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
+from trilith.ps.store.merging.tasks import run_tasks_serially
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.tasks import run_tasks_serially
 from trilith.ps.table.memory import row_memory_budget
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.net.receiver import Connect
     from trilith.ps.net.routing_table import Leader
-    from trilith.ps.store.tasks import RunTasks
+    from trilith.ps.store.merging.tasks import RunTasks
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess

@@ -35,14 +35,14 @@ from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.deletions import read_deletions
 from trilith.ps.store.inventory import age_sort_key
-from trilith.ps.store.lease import current_holder
+from trilith.ps.store.lifecycle.snapshots import is_publishing_paused
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.serving_record import ServingRecord, read_serving_record
-from trilith.ps.store.snapshots import is_publishing_paused
-from trilith.ps.store.withdrawals import refresh_withdrawals
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.lease import current_holder
+from trilith.ps.store.records.serving_record import ServingRecord, read_serving_record
+from trilith.ps.store.records.withdrawals import refresh_withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication

@@ -38,8 +38,8 @@ def describe_node(store: str, marker: str) -> dict[str, Any]:
         found["trilith_fault"] = format_error(error)
         return found
     try:
-        from trilith.ps.store.identity import MARKER_DEADLINE_S, marker_fault
         from trilith.ps.store.opening import open_location
+        from trilith.ps.store.records.identity import MARKER_DEADLINE_S, marker_fault
 
         location = open_location(store, deadline_s=MARKER_DEADLINE_S)
         found["store_fault"] = marker_fault(location, marker)

@@ -8,8 +8,13 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.fingerprint import code_fingerprint, format_fingerprint
 from trilith.cluster.errors import NodeFault, UnfitNodesError
 from trilith.cluster.fleet.ray import node_check
-from trilith.ps.store.identity import ensure_identity, marker_fault, remove_marker, write_marker
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.identity import (
+    ensure_identity,
+    marker_fault,
+    remove_marker,
+    write_marker,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

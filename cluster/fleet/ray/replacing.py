@@ -10,7 +10,7 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base.errors import PsError, ShardUnavailableError
-from trilith.cluster.coordinator.recovery import check_plan
+from trilith.cluster.coordinator.checkpointing.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
 from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
 from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result

@@ -21,9 +21,14 @@ from trilith.base.errors import NotSharedError, ShardUnavailableError, StoreErro
 from trilith.base.redaction import redact_url
 from trilith.cluster.fleet.ray.calls import call_actor
 from trilith.cluster.fleet.ray.probe import STORE_ADVICE, this_node_name
-from trilith.ps.store.identity import MARKER_DEADLINE_S, marker_fault, remove_marker, write_marker
 from trilith.ps.store.names import IDENTITY
 from trilith.ps.store.opening import check_stores_with, open_unchecked
+from trilith.ps.store.records.identity import (
+    MARKER_DEADLINE_S,
+    marker_fault,
+    remove_marker,
+    write_marker,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -125,7 +130,7 @@ class Witness:
         """
         if kind == "input":
             from trilith.ingest.errors import SourceError
-            from trilith.ingest.sources.files import find_files
+            from trilith.ingest.sources.file_access.files import find_files
 
             with suppress(SourceError):
                 return {file.path: _file_size(file.path) for file in find_files(url)}

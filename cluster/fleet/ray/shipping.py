@@ -18,7 +18,7 @@ from trilith.job.plan import JobConfig, with_cli_overrides
 from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.job.schema.document import referenced_variables, url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource
-from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
+from trilith.ps.store.records.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
     from collections.abc import Callable

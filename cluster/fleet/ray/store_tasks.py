@@ -23,15 +23,15 @@ from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.calls import ray_error_reason, unwrap_task_error
 from trilith.cluster.fleet.ray.names import shard_group_name
 from trilith.cluster.fleet.ray.probe import STORE_ADVICE
-from trilith.ps.store.identity import marker_fault, remove_marker, write_marker
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.identity import marker_fault, remove_marker, write_marker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.base.clock import Clock
     from trilith.ps.store.location import Location
-    from trilith.ps.store.tasks import OnWritten, StoreTask
+    from trilith.ps.store.merging.tasks import OnWritten, StoreTask
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from tests.cluster.admin.job import STORE
 from tests.cluster.admin.stores import SmallJob, make_store
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.snapshots import create_snapshot
 
 if TYPE_CHECKING:
     from pathlib import Path

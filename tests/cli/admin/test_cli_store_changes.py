@@ -15,14 +15,14 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.admin.offline import changes
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.backends.local import LocalLocation
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.local import LocalLocation
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.location import UNFINISHED
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.settings import KeepSection
-from trilith.ps.store.snapshots import create_snapshot
 
 if TYPE_CHECKING:
     from pathlib import Path

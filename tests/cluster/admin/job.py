@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Pausable
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.manifest import Skips
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
 DEADLINE_S = 60.0
 TOKEN = "a-token-of-the-test"  # noqa: S105

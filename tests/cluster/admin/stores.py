@@ -9,10 +9,10 @@ from tests.ps.store.models import TABLES, commit, push, specs
 from trilith.base.clock import SystemClock
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:

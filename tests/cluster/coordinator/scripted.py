@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from tests.simulation.threads import Event
-from trilith.cluster.coordinator.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.context import (
     CoordinatorContext,
     EpochSequence,
@@ -19,15 +18,16 @@ from trilith.cluster.coordinator.context import (
     Publishing,
     ShardLayout,
 )
-from trilith.cluster.coordinator.deletions import DeletionList
 from trilith.cluster.coordinator.fanout import Fanout
-from trilith.cluster.coordinator.leaders import LeaderRegistry, ShardLeader
-from trilith.cluster.coordinator.members import Members
-from trilith.cluster.coordinator.ownership import PartitionOwnership, Partitions
-from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.sharing import Sharing
-from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stored_sample import StoredSample
+from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism
+from trilith.cluster.coordinator.partitions.sharing import Sharing
+from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
+from trilith.cluster.coordinator.state.deletions import DeletionList
+from trilith.cluster.coordinator.state.leaders import LeaderRegistry, ShardLeader
+from trilith.cluster.coordinator.state.members import Members
+from trilith.cluster.coordinator.state.store import NoStore
+from trilith.cluster.coordinator.state.stored_sample import StoredSample
 from trilith.ingest.stream.source import Source
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tests.cluster.coordinator.scripted import Job
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.ownership import assign_partitions
+from trilith.cluster.coordinator.partitions.ownership import assign_partitions
 
 PARTITIONS = st.sets(st.text("abc", min_size=1, max_size=3), max_size=20)
 WORKERS = st.sets(st.integers(0, 8), max_size=6)

@@ -19,15 +19,15 @@ from trilith.base.errors import (
     SpecError,
     StoreError,
 )
-from trilith.cluster.coordinator.checkpoints import Checkpoints
-from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
+from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.engine.checkpoint_store import CheckpointStore
-from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import partition_name_in_pass
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.spec import ShardSpec
-from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.records.lease import StoreLease
 from trilith.ps.store.settings import StoreSection
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics

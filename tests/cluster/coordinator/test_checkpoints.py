@@ -19,7 +19,7 @@ from trilith.base.errors import (
 )
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.lease import StoreLease
+from trilith.ps.store.records.lease import StoreLease
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.writer import StoreWriter
 from trilith.worker.accounting.state import WorkerState

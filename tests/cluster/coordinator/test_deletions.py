@@ -1,7 +1,7 @@
 """A deletion holds although a push or a write of a replaced coordinator is in flight."""
 
 from tests.cluster.coordinator.world import NEVER_S
-from trilith.ps.store.deletions import read_deletions, write_deletions
+from trilith.ps.store.records.deletions import read_deletions, write_deletions
 
 
 def test_a_batch_in_doubt_is_counted_although_a_deletion_has_shortened_it(make_world):

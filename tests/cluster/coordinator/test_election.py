@@ -24,10 +24,10 @@ from trilith.base.errors import (
     StaleTermError,
     StoreError,
 )
-from trilith.cluster.coordinator.election import Candidate, elect_leader
-from trilith.cluster.coordinator.leadership import LeaderElector
-from trilith.cluster.coordinator.parallelism import WorkerLimit
-from trilith.cluster.coordinator.standbys import Standbys
+from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
+from trilith.cluster.coordinator.shards.election import Candidate, elect_leader
+from trilith.cluster.coordinator.shards.leadership import LeaderElector
+from trilith.cluster.coordinator.shards.standbys import Standbys
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import ShardServerStatus

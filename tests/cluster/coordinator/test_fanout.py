@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.coordinator.scripted import Job, virtual_duration_s
 from tests.simulation.threads import Event, ThreadPoolExecutor
 from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import PauseBarrier
 from trilith.cluster.coordinator.fanout import Fanout
 

@@ -94,7 +94,9 @@ def test_leader_death_after_the_job_is_seen_as_finished(
 def test_job_fails_if_it_cannot_retrain_to_the_end(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.last_checkpoint._RETRAIN_TO_END_S", 30.0)
+    monkeypatch.setattr(
+        "trilith.cluster.coordinator.checkpointing.last_checkpoint._RETRAIN_TO_END_S", 30.0
+    )
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_to(None)

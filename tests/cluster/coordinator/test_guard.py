@@ -23,10 +23,10 @@ from tests.cluster.coordinator.scripted import (
 from tests.ps.store.manifests import chain, make_manifest
 from tests.simulation.store import MemoryStore
 from trilith.base.errors import StoreUnavailableError
-from trilith.cluster.coordinator import holds
 from trilith.cluster.coordinator.context import Hold, Publishing
 from trilith.cluster.coordinator.operations import webhook
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.cluster.coordinator.publishing import holds
 from trilith.ingest.errors import SourceError
 from trilith.model.batch import Batch, FidColumn
 from trilith.ps.block.block import Cursor
@@ -34,7 +34,7 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import manifest_name
-from trilith.ps.store.serving_record import HeldModels, ServingRecord
+from trilith.ps.store.records.serving_record import HeldModels, ServingRecord
 from trilith.worker.guard.observation import ObservedColumns, ObservedWindows
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection

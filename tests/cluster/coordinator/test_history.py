@@ -11,7 +11,7 @@ from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator.context import Lifecycle
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import partition_name_in_pass
 from trilith.ps.block.block import Cursor
 from trilith.worker.metrics.progress import HistoryProgress
 

@@ -13,9 +13,9 @@ from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.coordinator.context import Hold
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.envelope import FileKind, encode_record
+from trilith.ps.store.formats.envelope import FileKind, encode_record
 from trilith.ps.store.names import SERVING
-from trilith.ps.store.serving_record import (
+from trilith.ps.store.records.serving_record import (
     HeldModels,
     ServingRecord,
     read_serving_record,

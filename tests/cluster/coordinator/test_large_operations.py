@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.coordinator.test_operations import SKIPS, undoable_rollback
 from trilith.base.errors import JobBusyError, ShardUnavailableError, StoreUnavailableError
-from trilith.cluster.coordinator import checkpoints
+from trilith.cluster.coordinator.checkpointing import checkpoints
 from trilith.cluster.coordinator.operations import failover, resharding, rollback
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.server.shard_server import ShardServer

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trilith.cluster.coordinator.layer_schedule import LayerSchedule, ReplayTracker
+from trilith.cluster.coordinator.checkpointing.layer_schedule import LayerSchedule, ReplayTracker
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import Adam
 from trilith.ps.shard.buckets import specs_by_shard

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.coordinator.scripted import Job, heartbeat, replica_heartbeat
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
-from trilith.cluster.coordinator.members import Members
+from trilith.cluster.coordinator.state.members import Members
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.ps.status import ReplicaStatus
 from trilith.serving.heartbeat import ReplicaHeartbeat

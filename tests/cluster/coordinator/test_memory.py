@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from trilith.cluster.coordinator.memory import MemoryForecast, memory_problem
+from trilith.cluster.coordinator.shards.memory import MemoryForecast, memory_problem
 from trilith.ps.status import ShardStatus
 
 

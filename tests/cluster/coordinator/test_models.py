@@ -8,10 +8,9 @@ import pytest
 from tests.simulation.challenger import NAME, SOURCE
 from tests.simulation.threads import Thread
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
-from trilith.cluster.coordinator import model_scores
-from trilith.cluster.coordinator.model_scores import compare_with_live
-from trilith.cluster.coordinator.operations import models
-from trilith.cluster.coordinator.trainers import TrainerMonitors
+from trilith.cluster.coordinator.operations import model_scores, models
+from trilith.cluster.coordinator.operations.model_scores import compare_with_live
+from trilith.cluster.coordinator.publishing.trainers import TrainerMonitors
 from trilith.ps.store.names import SERVING
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics

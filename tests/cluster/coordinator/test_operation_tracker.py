@@ -11,7 +11,7 @@ from tests.simulation.threads import Event, ThreadPoolExecutor
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, OperationCancelledError, SpecError
 from trilith.cluster.coordinator.operation_tracker import TURN_S, OperationTracker
-from trilith.ps.store.serving_record import ModelSource, ServingRecord
+from trilith.ps.store.records.serving_record import ModelSource, ServingRecord
 
 if TYPE_CHECKING:
     from collections.abc import Callable

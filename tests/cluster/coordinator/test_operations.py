@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
-from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.ps.store.catalog import CheckpointCatalog
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator import pace
-from trilith.cluster.coordinator.members import Members
-from trilith.cluster.coordinator.ownership import SILENT_S
+from trilith.cluster.coordinator.partitions.ownership import SILENT_S
+from trilith.cluster.coordinator.state.members import Members
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.reporting.heartbeat import WorkerHeartbeat

@@ -8,7 +8,7 @@ import pytest
 from tests.cluster.coordinator.scripted import Job
 from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 from trilith.worker.accounting.state import WorkerState

@@ -11,15 +11,15 @@ from tests.cluster.coordinator.scripted import Job, virtual_duration_s
 from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoStoreError, SpecError
+from trilith.cluster.coordinator.checkpointing.recovery import FittedPlan, check_plan
 from trilith.cluster.coordinator.operations import guard
-from trilith.cluster.coordinator.ownership import Partitions
-from trilith.cluster.coordinator.recovery import FittedPlan, check_plan
+from trilith.cluster.coordinator.partitions.ownership import Partitions
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.source import Source
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import SERVING, manifest_name
+from trilith.ps.store.records.definition import Definition, read_definition
 from trilith.ps.store.resume import ResumeSpec
 
 

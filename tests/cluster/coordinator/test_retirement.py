@@ -5,11 +5,11 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
-from trilith.ps.store.block_file import read_block
-from trilith.ps.store.diff import diff_checkpoints
+from trilith.ps.store.formats.block_file import read_block
 from trilith.ps.store.names import RETIRED, retired_offset_files
-from trilith.ps.store.retired import load_retired_offsets
-from trilith.ps.store.verify import verify_store
+from trilith.ps.store.reading.diff import diff_checkpoints
+from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.worker.accounting.state import read_worker_state
 
 A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
@@ -19,7 +19,7 @@ A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
 def trained(make_world, monkeypatch):
     """Return a function that trains on the first half of each file."""
     monkeypatch.setattr(retirement, "_FEWEST", 2)
-    monkeypatch.setattr("trilith.cluster.coordinator.ownership._POLL_S", 0.5)
+    monkeypatch.setattr("trilith.cluster.coordinator.partitions.ownership._POLL_S", 0.5)
 
     def make(**settings):
         world = make_world(lengths=dict.fromkeys(FILES, 10), workers=2, **settings)

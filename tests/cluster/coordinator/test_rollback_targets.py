@@ -9,7 +9,7 @@ from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.names import manifest_name
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.guard.settings import GuardSection

@@ -22,8 +22,6 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.holds import HoldManager
-from trilith.cluster.coordinator.leadership import LeaderElector
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER, OperationTracker
 from trilith.cluster.coordinator.operations import (
     failover,
@@ -33,11 +31,13 @@ from trilith.cluster.coordinator.operations import (
     snapshot,
 )
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
+from trilith.cluster.coordinator.partitions.skip_ranges import merge_skip_ranges, skip_ranges_since
+from trilith.cluster.coordinator.publishing.holds import HoldManager
 from trilith.cluster.coordinator.reports import Operation
-from trilith.cluster.coordinator.skip_ranges import merge_skip_ranges, skip_ranges_since
+from trilith.cluster.coordinator.shards.leadership import LeaderElector
 from trilith.cluster.coordinator.status import job_status, standby_faults
 from trilith.cluster.coordinator.supervisor import Supervisor
-from trilith.ingest.sources.passes import partition_name_in_pass
+from trilith.ingest.sources.ordering.passes import partition_name_in_pass
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.spec import ShardSpec
@@ -46,7 +46,7 @@ from trilith.ps.store.description import ModelDescription
 from trilith.ps.store.inventory import Inventory
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.serving_record import HeldModels, ServingRecord
+from trilith.ps.store.records.serving_record import HeldModels, ServingRecord
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.metrics.progress import HistoryProgress
 

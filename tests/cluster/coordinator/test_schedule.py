@@ -127,7 +127,7 @@ def test_default_interval_grows_with_the_size_of_checkpoints(
 def test_leaders_report_unsaved_changes_and_free_them_at_the_commit(
     make_world, monkeypatch, is_local
 ):
-    monkeypatch.setattr("trilith.cluster.coordinator.checkpoints._RELEASE_BYTES", 1)
+    monkeypatch.setattr("trilith.cluster.coordinator.checkpointing.checkpoints._RELEASE_BYTES", 1)
     world = make_world(lengths={"p": 40}, checkpoint_every_s=3_600.0, is_local=is_local)
     world.stream.limit = 10
     world.start()

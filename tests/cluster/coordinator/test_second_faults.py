@@ -11,7 +11,7 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.checkpoints import Checkpoints
+from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.operations import rollback
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.store.names import base_name, block_name

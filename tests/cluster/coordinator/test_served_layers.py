@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.layers import layer_counts
-from trilith.cluster.coordinator import layer_schedule
+from trilith.cluster.coordinator.checkpointing import layer_schedule
 from trilith.ps.shard.layer_sync import Layers
 
 

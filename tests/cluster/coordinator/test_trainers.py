@@ -16,21 +16,21 @@ from tests.ps.store.manifests import chain, make_manifest
 from tests.simulation.threads import Event
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError, StoreUnavailableError
-from trilith.cluster.coordinator import model_scores, trainers
-from trilith.cluster.coordinator.model_choice import ServedModelSet
-from trilith.cluster.coordinator.operations import models
-from trilith.cluster.coordinator.reports import Trainer
-from trilith.cluster.coordinator.trainers import (
+from trilith.cluster.coordinator.operations import model_scores, models
+from trilith.cluster.coordinator.publishing import trainers
+from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+from trilith.cluster.coordinator.publishing.trainers import (
     REPLACED_WITHIN_S,
     TrainerLeaseMonitor,
     TrainerMonitors,
 )
-from trilith.ps.store.lease import LEASE_S, acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.cluster.coordinator.reports import Trainer
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.serving_record import HeldModels, ModelSource, ServingRecord
+from trilith.ps.store.records.lease import LEASE_S, acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
+from trilith.ps.store.records.serving_record import HeldModels, ModelSource, ServingRecord
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -38,8 +38,8 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ps.store.lease import Lease
     from trilith.ps.store.location import Location
+    from trilith.ps.store.records.lease import Lease
 
 
 # By this release, and by the first one.

@@ -7,7 +7,7 @@ import pytest
 
 from tests.simulation.environment import simulation
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.withdrawals import WithdrawalList
+from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
 from trilith.ps.withdrawals import Cause, WithdrawalChange
 
 

@@ -15,7 +15,7 @@ from trilith.model.recommender.tables import ITEMS, USERS, as_float64
 from trilith.ps.client import RoutingClient
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

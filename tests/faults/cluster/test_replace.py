@@ -20,8 +20,8 @@ import pytest
 from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
 from tests.conditions import until
 from tests.e2e import processes
+from tests.e2e.closed_loop.test_http_loop import records_of
 from tests.e2e.processes import start
-from tests.e2e.test_http_loop import records_of
 from tests.faults import test_rolling_deploy
 from tests.faults.cluster.machines import kill
 from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers

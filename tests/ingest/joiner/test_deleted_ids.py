@@ -12,8 +12,8 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import ITEM, JoinSpec, LabelSpec
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.store.deletions import write_deletions
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.deletions import write_deletions
 
 
 @pytest.mark.system

@@ -16,7 +16,7 @@ from trilith.ingest.joiner.process import restore_joiner, with_label_settings
 from trilith.ingest.joiner.records import AFTER_ALL, JoinCounts
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges
-from trilith.ingest.sources.json_columns import json_column
+from trilith.ingest.sources.nested.json_columns import json_column
 
 CLICK = (LabelSpec("click", "click", 100),)
 AT_ONCE = JoinSpec(CLICK, "fake_negatives")

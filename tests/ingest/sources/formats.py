@@ -11,17 +11,17 @@ import pyarrow.feather as feather
 import pyarrow.parquet as pq
 
 from tests.ingest.sources.reading import files
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.source import Source
 
 

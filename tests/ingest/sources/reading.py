@@ -6,15 +6,15 @@ import itertools
 from typing import TYPE_CHECKING, Any
 
 from tests.worker.streams import assert_chunk_consistent
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk, RejectedRecord
 
     Row = dict[str, Any]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.ingest.sources.reading import files
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,9 +16,9 @@ import pytest
 from tests.ingest.sources.formats import READERS, open_source, write
 from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.last_line import LastLinePolicy
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.text.last_line import LastLinePolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -14,9 +14,9 @@ from tests.ingest.sources.changing_logs import ChangingLogs
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 

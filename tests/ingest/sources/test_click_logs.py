@@ -9,7 +9,7 @@ import pytest
 from tests.ingest.sources.published_data import data_file
 from tests.ingest.sources.reading import files, read_all_chunks
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.click_logs import CRITEO_COLUMNS, AvazuReader, criteo_reader
+from trilith.ingest.sources.datasets.click_logs import CRITEO_COLUMNS, AvazuReader, criteo_reader
 
 if TYPE_CHECKING:
     from pathlib import Path

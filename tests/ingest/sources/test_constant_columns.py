@@ -11,10 +11,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.ingest.sources.reading import files, rows
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.constant_columns import (
+    ConstantColumnsReader,
+    hive_partition_values,
+)
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from tests.ingest.sources.reading import files, flatten_chunks, read, rows_and_rejections
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ingest.sources.reading import files, flatten_chunks, read
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
+from trilith.ingest.sources.file_access.files import find_files
 
 if TYPE_CHECKING:
     from pathlib import Path

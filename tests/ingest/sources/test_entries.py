@@ -11,17 +11,17 @@ import pyarrow.feather as feather
 import pyarrow.parquet as pq
 import pytest
 
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.stored_columns import nested_column_names
-from trilith.ingest.sources.text_members import with_json_members
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.nested.stored_columns import nested_column_names
+from trilith.ingest.sources.nested.text_members import with_json_members
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
 
 # Four records with what was sent along; the last two have no price.
 SENT: list[dict[str, Any] | None] = [

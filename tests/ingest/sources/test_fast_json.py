@@ -8,8 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.ingest.sources.fast_json import LEAST_BYTES, try_fast_parse
-from trilith.ingest.sources.json_records import ObjectParser
+from trilith.ingest.sources.formats.fast_json import LEAST_BYTES, try_fast_parse
+from trilith.ingest.sources.formats.json_records import ObjectParser
 from trilith.ps.stream import Span
 
 SCHEMA = pa.schema(

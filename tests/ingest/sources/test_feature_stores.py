@@ -17,9 +17,9 @@ from tests.e2e.jobs import write_job
 from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.formats.columnar import ParquetReader
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan

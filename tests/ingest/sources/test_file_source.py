@@ -11,11 +11,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.columnar import ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files, would_include
+from trilith.ingest.sources.file_access.fingerprint import HEAD_BYTES
 from trilith.ingest.sources.file_source import FileSource, natural_key
-from trilith.ingest.sources.files import find_files, would_include
-from trilith.ingest.sources.fingerprint import HEAD_BYTES
+from trilith.ingest.sources.formats.columnar import ParquetReader
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import pytest
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.files import find_files, resolve_filesystem, would_include
+from trilith.ingest.sources.file_access.files import find_files, resolve_filesystem, would_include
 
 DATA = ["_day=1/part-1", "host=a.tmp/part-2", "part-0"]
 WORKING = [

@@ -17,10 +17,10 @@ from tests.ps.store.s3_server import BUCKET, s3_server
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.files import ListingError, find_files
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import ListingError, find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk
 
 COLUMNS = ["ts", "id", "click"]

@@ -18,11 +18,11 @@ from tests.ingest.sources.formats import READERS, compressed, open_source, write
 from tests.ingest.sources.reading import files, flatten_chunks, read
 from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.missing_columns import find_missing_columns
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,11 +9,12 @@ import pytest
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.sources import delimited_text, id_fields, records
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_format import DelimitedFormat
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.id_fields import IdColumns
+from trilith.ingest.sources.csv import delimited_text, id_fields
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
+from trilith.ingest.sources.csv.id_fields import IdColumns
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.text import records
 from trilith.ingest.stream.events import row_text
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.fids import column_fids, value_identity

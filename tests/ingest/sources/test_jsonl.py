@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.ingest.sources.reading import files, flatten_chunks, read
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from pathlib import Path

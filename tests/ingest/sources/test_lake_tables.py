@@ -20,10 +20,10 @@ from tests.ingest.sources.lake_tables import write_delta_by_hand
 from tests.ingest.sources.reading import rows
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.formats.columnar import ParquetReader
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.sources.tables import iceberg
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource

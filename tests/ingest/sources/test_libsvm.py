@@ -4,8 +4,8 @@ import gzip
 
 import pytest
 
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.missing_columns import find_missing_columns
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.job.opening.file import detect_format, source_section
 from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.tools.init.draft import draft_job

@@ -9,9 +9,9 @@ import pytest
 
 from tests.ingest.sources.reading import files, flatten_chunks, read
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.delimited_text import DelimitedFormat
-from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
+from trilith.ingest.sources.csv.localized_numbers import NumberNormalizer, NumberSeparators
 
 if TYPE_CHECKING:
     from pathlib import Path

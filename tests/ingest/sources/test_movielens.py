@@ -11,7 +11,7 @@ import pytest
 from tests.ingest.sources.published_data import data_file
 from tests.ingest.sources.reading import read_all_chunks, rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.datasets.movielens import open_movielens, open_movietweetings
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ingest.sources.reading import files, flatten_chunks, read
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.object_lines import ObjectLines, iter_json_records
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.text.object_lines import ObjectLines, iter_json_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -10,15 +10,15 @@ import pytest
 from tests.ingest.sources.reading import files, read
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.stream.events import EventChunk
 
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import display_name
 

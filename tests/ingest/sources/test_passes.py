@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.worker.streams import UNTIMED, ListSource, assert_chunk_consistent
-from trilith.ingest.sources.passes import SourcePass, skipped_ranges_in_pass
+from trilith.ingest.sources.ordering.passes import SourcePass, skipped_ranges_in_pass
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.transformations import drop_skipped_records
 

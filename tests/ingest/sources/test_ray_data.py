@@ -16,7 +16,7 @@ from tests.ray_cluster import add_head
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources import ray_data
-from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.formats.columnar import ParquetReader
 from trilith.ingest.sources.ray_data import RayDataParquetReader
 from trilith.job import parse_job
 from trilith.job.opening.formats import ReadOptions, make_reader

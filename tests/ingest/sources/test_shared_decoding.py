@@ -16,8 +16,8 @@ import pytest
 
 from tests.conditions import until
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources import columnar
-from trilith.ingest.sources.files import DataFile
+from trilith.ingest.sources.file_access.files import DataFile
+from trilith.ingest.sources.formats import columnar
 from trilith.ingest.stream import shared_decoding
 from trilith.ingest.stream.skimming import Skim
 

@@ -16,17 +16,17 @@ import trilith.ingest
 from trilith.api.iterable_events import _RenamedSource
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.writer import LogWriter
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.sources.drawn_negatives import DrawSection, NegativeSampler
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.item_list import ItemListSource
-from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.items.item_list import ItemListSource
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.sources.memory import MemorySource
-from trilith.ingest.sources.passes import SourcePass
+from trilith.ingest.sources.ordering.passes import SourcePass
 from trilith.ingest.sources.staged import StagedSource, StageSource
-from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.skimming import Skim
 from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source, WrappedSource

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.worker.streams import assert_chunk_consistent
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kernels.draws import hash_normal, hash_uniform, zipf_rank
-from trilith.ingest.sources.synthetic import (
+from trilith.ingest.sources.datasets.synthetic import (
     ClickStreamSpec,
     SyntheticClicks,
     WideStreamSpec,

@@ -21,7 +21,7 @@ from tests.seeds import seed_of
 from tests.worker.streams import assert_chunk_consistent
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.row_values import multiset_match_mask, row_hashes
 from trilith.ingest.sources.tables.source import TableSource

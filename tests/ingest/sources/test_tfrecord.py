@@ -12,14 +12,14 @@ from tests.ingest.sources.reading import files, flatten_chunks, read, rows
 from tests.ingest.sources.tf_examples import as_list, decode, encode, frame, tfrecords
 from tests.seeds import seed_of
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources import tfrecord
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.missing_columns import find_missing_columns
-from trilith.ingest.sources.tf_example import ExampleParser
-from trilith.ingest.sources.tfrecord import TfRecordReader
+from trilith.ingest.sources.formats import tfrecord
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.formats.tf_example import ExampleParser
+from trilith.ingest.sources.formats.tfrecord import TfRecordReader
 from trilith.ps.stream import Span
 
 RECORDS = [{"n": n, "text": f"é{n}"} for n in range(40)]

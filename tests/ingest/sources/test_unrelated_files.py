@@ -10,21 +10,21 @@ import pytest
 
 from tests.ingest.sources.reading import rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.columnar import ParquetReader
-from trilith.ingest.sources.delimited import DelimitedReader
-from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.unrelated_files import (
+from trilith.ingest.sources.checks.unrelated_files import (
     DataFileFinder,
     RelatedFilesReader,
     attached_rename_warning,
 )
+from trilith.ingest.sources.csv.delimited import DelimitedReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.formats.columnar import ParquetReader
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.reader import Reader
 
 WANTED = ["at", "user", "clicked"]
 LOG: dict[str, tuple[Reader, bytes]] = {

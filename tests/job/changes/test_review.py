@@ -31,9 +31,9 @@ from trilith import DataWarning, IncompatibleModelError
 from trilith.cli.app import app
 from trilith.job.changes import comparison
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.change_snapshots import expire_change_snapshots
+from trilith.ps.store.lifecycle.change_snapshots import expire_change_snapshots
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.names import GUARD, RECENT_EXAMPLES
-from trilith.ps.store.snapshots import create_snapshot
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.system

@@ -25,7 +25,7 @@ from trilith.ps.block.header import block_header, merge_headers, to_base_header
 from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.kernels.routing import BUCKETS
 from trilith.ps.shard.buckets import fid_buckets
-from trilith.ps.store import rows
+from trilith.ps.store.formats import rows
 
 RNG = np.random.default_rng(11)
 

@@ -16,14 +16,14 @@ from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.net.selection import Selection, apply_selection
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.merging.compaction import compact
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:

@@ -19,10 +19,10 @@ from trilith.ps.server import rollback
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.port import RollbackResult
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store import block_file
-from trilith.ps.store.compaction import compact
+from trilith.ps.store.formats import block_file
+from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import block_name
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 
 
 def use_small_pieces(monkeypatch):

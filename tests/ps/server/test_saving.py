@@ -11,7 +11,7 @@ from tests.ps.server.servers import DEADLINE_S, World, push, seal_until_synced, 
 from trilith.base.errors import BlockGapError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.store.verify import verify_store
+from trilith.ps.store.reading.verify import verify_store
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -19,7 +19,7 @@ from trilith.base.errors import BlockGapError, PsError
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.verify import verify_store
+from trilith.ps.store.reading.verify import verify_store
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block

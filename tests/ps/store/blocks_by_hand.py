@@ -9,10 +9,10 @@ import numpy as np
 
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta
 from trilith.ps.status import TableCounter
-from trilith.ps.store.base_format import section_ends
-from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.description import row_bytes
-from trilith.ps.store.rows import BUCKETS, row_buckets, select_rows
+from trilith.ps.store.formats.base_format import section_ends
+from trilith.ps.store.formats.base_writer import BaseWriter
+from trilith.ps.store.formats.rows import BUCKETS, row_buckets, select_rows
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

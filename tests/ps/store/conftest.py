@@ -12,7 +12,7 @@ import pytest
 from tests.more import extra_cases
 from tests.ps.store.s3_server import BUCKET, s3_server
 from trilith.base.clock import ManualClock
-from trilith.ps.store import base_reader
+from trilith.ps.store.formats import base_reader
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import sys
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import StoreInUseError
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 
 
 def main(url: str, who: str) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.lease import Lease, acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.records.lease import Lease, acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
     from trilith.base.clock import ManualClock

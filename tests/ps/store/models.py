@@ -18,8 +18,8 @@ from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store.block_file import write_block
 from trilith.ps.store.description import ModelDescription
+from trilith.ps.store.formats.block_file import write_block
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Span

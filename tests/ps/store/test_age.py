@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.ps.store.manifests import make_manifest
-from trilith.ps.store.age import CheckpointAges, ages_from_times
 from trilith.ps.store.inventory import Inventory
-from trilith.ps.store.retention import plan_pruning
+from trilith.ps.store.lifecycle.age import CheckpointAges, ages_from_times
+from trilith.ps.store.lifecycle.retention import plan_pruning
 from trilith.ps.store.settings import KeepSection
 
 if TYPE_CHECKING:

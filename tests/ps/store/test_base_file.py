@@ -24,10 +24,10 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import block_header
-from trilith.ps.store import base_format
-from trilith.ps.store.base_reader import BaseReader
-from trilith.ps.store.base_writer import BaseWriter
-from trilith.ps.store.block_file import read_block, write_block
+from trilith.ps.store.formats import base_format
+from trilith.ps.store.formats.base_reader import BaseReader
+from trilith.ps.store.formats.base_writer import BaseWriter
+from trilith.ps.store.formats.block_file import read_block, write_block
 from trilith.ps.store.names import base_name, block_name
 
 if TYPE_CHECKING:

@@ -24,13 +24,13 @@ from tests.ps.store.folder import folder
 from trilith.base.errors import CorruptFileError, ShapeError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import block_header
-from trilith.ps.store import base_format
-from trilith.ps.store.base_reader import BaseReader
-from trilith.ps.store.block_file import write_block
-from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.compaction import compact
+from trilith.ps.store.formats import base_format
+from trilith.ps.store.formats.base_reader import BaseReader
+from trilith.ps.store.formats.block_file import write_block
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import base_name, block_name
+from trilith.ps.store.reading.checkpoint_reader import ChainReader
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,7 @@ from tests.ps.store.leases import remote_holder, take_lease
 from tests.ps.store.s3_dialects import Dialect, s3_dialect
 from trilith.base.clock import ManualClock
 from trilith.base.errors import StoreInUseError, StoreUnavailableError
-from trilith.ps.store.creation import SETTLE_S, ExclusiveCreation
+from trilith.ps.store.backends.creation import SETTLE_S, ExclusiveCreation
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:

@@ -27,18 +27,20 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.ps.block.block import Cursor
-from trilith.ps.store import base_format, base_reader, block_file
-from trilith.ps.store.base_reader import BaseReader, FileRanges
-from trilith.ps.store.base_writer import BaseWriter
-from trilith.ps.store.block_file import read_block, read_in_pieces, write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.checkpoint_reader import ChainReader, CheckpointReader
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.definition import Definition, read_definition, write_definition
-from trilith.ps.store.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.formats import base_format, base_reader, block_file
+from trilith.ps.store.formats.base_reader import BaseReader, FileRanges
+from trilith.ps.store.formats.base_writer import BaseWriter
+from trilith.ps.store.formats.block_file import read_block, read_in_pieces, write_block
+from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.inventory import manifest_file_names
-from trilith.ps.store.lease_record import LeaseRecord, encode_lease
+from trilith.ps.store.lifecycle.snapshots import (
+    create_snapshot,
+    delete_snapshot,
+    is_publishing_paused,
+)
 from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import (
     SERVING,
     base_name,
@@ -50,17 +52,19 @@ from trilith.ps.store.names import (
     snapshot_file_name,
 )
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.retired import write_retired_offsets
-from trilith.ps.store.serving_record import (
+from trilith.ps.store.reading.checkpoint_reader import ChainReader, CheckpointReader
+from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.definition import Definition, read_definition, write_definition
+from trilith.ps.store.records.lease_record import LeaseRecord, encode_lease
+from trilith.ps.store.records.retired import write_retired_offsets
+from trilith.ps.store.records.serving_record import (
     HeldModels,
     ModelSource,
     ServingRecord,
     read_serving_record,
     write_serving_record,
 )
-from trilith.ps.store.snapshots import create_snapshot, delete_snapshot, is_publishing_paused
-from trilith.ps.store.verify import verify_store
+from trilith.ps.store.resume import Restorer, ResumeSpec
 
 RNG = np.random.default_rng(0)
 ROWS = {"users": table_delta(RNG, (3, 2), range(50))}

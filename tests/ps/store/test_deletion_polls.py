@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.simulation.environment import simulation
-from trilith.ps.store.deletions import follow_deletions
+from trilith.ps.store.records.deletions import follow_deletions
 
 
 @pytest.mark.parametrize(("is_local", "listings"), [(True, 60), (False, 6)])

@@ -14,7 +14,7 @@ from trilith.ps.dense.store import DenseStore
 from trilith.ps.features import FeatureDescription
 from trilith.ps.optimizers import OPTIMIZERS
 from trilith.ps.shard.shard import ShardSpec
-from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:

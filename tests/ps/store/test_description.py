@@ -15,7 +15,7 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import ShardSpec
-from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.changes.compatibility import find_incompatibilities
 from trilith.ps.store.description import describe_model, parse_slot_ttl
 from trilith.ps.store.manifest import decode_manifest, encode_manifest
 from trilith.ps.store.names import manifest_name

@@ -23,19 +23,19 @@ from trilith.ps.admission import AdmissionFilter, AdmitAfter
 from trilith.ps.block.block import Cursor, DenseDelta, TableDelta
 from trilith.ps.messages import Push
 from trilith.ps.state.counters import WindowedCounters
-from trilith.ps.store.block_file import write_block
-from trilith.ps.store.checkpoint_reader import CheckpointReader
-from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import TableDescription, describe_model
-from trilith.ps.store.diff import DenseDiff, TableDiff, diff_checkpoints
-from trilith.ps.store.inspection import (
+from trilith.ps.store.formats.block_file import write_block
+from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.merging.compaction import compact
+from trilith.ps.store.merging.reshard import reshard_bases
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
+from trilith.ps.store.reading.diff import DenseDiff, TableDiff, diff_checkpoints
+from trilith.ps.store.reading.inspection import (
     count_expired,
     estimate_occurrences,
     inspect_fid,
     inspect_slot,
 )
-from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -270,7 +270,7 @@ def test_estimate_occurrences_matches_the_admission_filter_counts(after: int) ->
 
 @pytest.mark.system
 def test_inspection_loads_no_kernels() -> None:
-    code = "import sys, trilith.ps.store.inspection, trilith.ps.store.diff; sys.exit('numba' in sys.modules)"
+    code = "import sys, trilith.ps.store.reading.inspection, trilith.ps.store.reading.diff; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
@@ -408,7 +408,7 @@ def test_an_inspected_row_has_its_own_statistics(holding, monkeypatch):
     def decode(_rule, rows, _features, now_s):
         return SimpleNamespace(describe_row=lambda at, _: (len(rows), rows[at, 0], now_s))
 
-    monkeypatch.setattr("trilith.ps.store.inspection.decode_counters", decode)
+    monkeypatch.setattr("trilith.ps.store.reading.inspection.decode_counters", decode)
     [slot] = inspect_slot(holding.location, made, 1)
     assert [row.counted for row in slot.examples[:2]] == [
         (1, 0, 1_600_000_000),

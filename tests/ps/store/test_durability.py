@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from trilith.base.errors import FileMissingError, StoreError, StoreUnavailableError
-from trilith.ps.store import local
+from trilith.ps.store.backends import local
 from trilith.ps.store.location import (
     FileInfo,
     is_orphaned_temp_file,

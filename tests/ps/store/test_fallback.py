@@ -11,9 +11,9 @@ from trilith.base.units import WarningMessage
 from trilith.job.opening.base_models import StoredBases
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller, find_manifest
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.names import BLOCKS, base_name, block_name, manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.snapshots import create_snapshot
 
 BLOCK = block_name(0, Cursor(2, 1))
 NEWEST = manifest_name(Cursor(3, 1))

@@ -6,9 +6,9 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.base.errors import StoreUnavailableError
-from trilith.ps.store.graphs import EXPORT_DEADLINE_S, StoredGraphs
 from trilith.ps.store.names import GRAPHS, IDENTITY, is_store_file
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.graphs import EXPORT_DEADLINE_S, StoredGraphs
 
 
 @pytest.fixture

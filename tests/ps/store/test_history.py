@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.ps.store.inventory import Inventory
-from trilith.ps.store.retention import plan_pruning
+from trilith.ps.store.lifecycle.retention import plan_pruning
 from trilith.ps.store.settings import KeepSection, StoreSection
 
 DAY = 1_440

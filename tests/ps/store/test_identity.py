@@ -8,9 +8,9 @@ import pytest
 
 from tests.ps.store.leases import take_lease
 from trilith.base.errors import CorruptFileError, ForeignFileError
-from trilith.ps.store.envelope import FileKind, encode_record
-from trilith.ps.store.identity import read_identity
+from trilith.ps.store.formats.envelope import FileKind, encode_record
 from trilith.ps.store.names import IDENTITY
+from trilith.ps.store.records.identity import read_identity
 
 if TYPE_CHECKING:
     from trilith.base.clock import ManualClock

@@ -13,10 +13,10 @@ import pytest
 from tests.ps.store.leases import LEASE_S, remote_holder, take_lease
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreError, StoreInUseError, StoreUnavailableError
-from trilith.ps.store.lease import StoreLease
-from trilith.ps.store.lease_record import LeaseHolder, active_lease, read_leases
 from trilith.ps.store.names import lease_name
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import StoreLease
+from trilith.ps.store.records.lease_record import LeaseHolder, active_lease, read_leases
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

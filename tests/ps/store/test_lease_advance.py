@@ -7,8 +7,8 @@ import pytest
 from tests.ps.store.leases import remote_holder, take_lease
 from trilith.base.clock import ManualClock
 from trilith.base.errors import FencedError, StoreUnavailableError
-from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease_record import read_leases
 
 
 @pytest.fixture

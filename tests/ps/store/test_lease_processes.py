@@ -18,14 +18,14 @@ from tests.ps.store.leases import take_lease
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import StoreInUseError
 from trilith.base.system import process_start_ticks
-from trilith.ps.store.lease_record import (
+from trilith.ps.store.names import lease_name
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease_record import (
     LeaseHolder,
     active_lease,
     encode_lease,
     read_leases,
 )
-from trilith.ps.store.names import lease_name
-from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,22 +14,17 @@ from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import CorruptFileError, SpecError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store import base_format, manifest, size_limit
-from trilith.ps.store.age import CheckpointAges, ages_from_times
-from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
-from trilith.ps.store.checkpoint_reader import CheckpointReader, split_bucket_ranges
-from trilith.ps.store.compaction import group_blocks_to_merge
+from trilith.ps.store import manifest
 from trilith.ps.store.description import row_bytes
+from trilith.ps.store.formats import base_format
+from trilith.ps.store.formats.base_format import BaseFileSection, BaseTable, section_ends
+from trilith.ps.store.formats.rows import BucketRange, bucket_ranges, row_buckets, rows_in_buckets
 from trilith.ps.store.inventory import Inventory, ReachableFiles
-from trilith.ps.store.lease import current_holder
-from trilith.ps.store.lease_record import (
-    LeaseHolder,
-    LeaseRecord,
-    active_lease,
-    encode_lease,
-    read_leases,
-)
+from trilith.ps.store.lifecycle import size_limit
+from trilith.ps.store.lifecycle.age import CheckpointAges, ages_from_times
+from trilith.ps.store.lifecycle.retention import PrunePlan, plan_pruning
 from trilith.ps.store.manifest import ShardChain, decode_manifest, encode_manifest
+from trilith.ps.store.merging.compaction import group_blocks_to_merge
 from trilith.ps.store.names import (
     base_name,
     block_name,
@@ -40,10 +35,17 @@ from trilith.ps.store.names import (
     serving_snapshot_name,
 )
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.records.lease import current_holder
+from trilith.ps.store.records.lease_record import (
+    LeaseHolder,
+    LeaseRecord,
+    active_lease,
+    encode_lease,
+    read_leases,
+)
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.retention import PrunePlan, plan_pruning
-from trilith.ps.store.rows import BucketRange, bucket_ranges, row_buckets, rows_in_buckets
-from trilith.ps.store.serving_record import ModelSource
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 
 SECOND_US = 1_000_000

@@ -213,7 +213,9 @@ def test_path_traversal_in_a_name_is_rejected(location: Location, name: str) -> 
 def test_a_file_larger_than_one_part_is_sent_in_parts(
     location: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.ps.store.remote._PART_BYTES", 5 << 20)  # the least S3 takes
+    monkeypatch.setattr(
+        "trilith.ps.store.backends.remote._PART_BYTES", 5 << 20
+    )  # the least S3 takes
     piece = bytes(range(256)) * (3 << 12)
     location.write("large", [piece] * 5)
     assert location.read("large") == piece * 5
@@ -312,5 +314,5 @@ def test_s3_needs_no_request_for_the_size_of_each_file(new_url, monkeypatch) -> 
     assert requests == ["list_objects_v2", "head_object", "get_object", "get_object"]
     with pytest.raises(FileMissingError, match="b/none"):
         location.sizes([*sizes, "b/none"])
-    monkeypatch.setattr("trilith.ps.store.remote._SMALL_BYTES", 4)
+    monkeypatch.setattr("trilith.ps.store.backends.remote._SMALL_BYTES", 4)
     assert location.read("b/13") == bytes(14)

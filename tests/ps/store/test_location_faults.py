@@ -335,7 +335,7 @@ def test_create_succeeds_even_if_the_response_is_lost(
 def test_interrupted_large_upload_leaves_no_file(
     faulty: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.ps.store.remote._PART_BYTES", 1000)
+    monkeypatch.setattr("trilith.ps.store.backends.remote._PART_BYTES", 1000)
     faulty.write("a/large", [bytes(700)] * 5)
     assert faulty.size("a/large") == 3500
     FaultyFileSystem.set_fault("mv", OSError(errno.EIO, "no"))

@@ -16,21 +16,21 @@ from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store import compaction
-from trilith.ps.store import maintenance as maintenance_module
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.inventory import manifest_file_names
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
-from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy, StoreUsage
+from trilith.ps.store.lifecycle import maintenance as maintenance_module
+from trilith.ps.store.lifecycle.maintenance import Maintenance, MaintenancePolicy, StoreUsage
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.merging import compaction
+from trilith.ps.store.merging.tasks import run_tasks_serially
 from trilith.ps.store.names import BASES, block_name, manifest_name, merged_block_cursor
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.settings import CompactSection, KeepSection
-from trilith.ps.store.tasks import run_tasks_serially
-from trilith.ps.store.verify import verify_store
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, ForeignFileError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.envelope import MAGIC, VERSION, FileKind, decode_record, encode_record
+from trilith.ps.store.formats.envelope import MAGIC, VERSION, FileKind, decode_record, encode_record
 from trilith.ps.store.manifest import decode_manifest, encode_manifest, manifest_to_fields
 from trilith.ps.store.names import manifest_name
 

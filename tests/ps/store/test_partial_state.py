@@ -13,9 +13,9 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push
 from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression
 from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.store.block_file import write_block
-from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.formats.block_file import write_block
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.reading.checkpoint_reader import ChainReader
 from trilith.ps.stream import Span
 
 REGRESSION = StackedRegression(20, (0, 1), 16)

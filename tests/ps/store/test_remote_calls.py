@@ -8,8 +8,8 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.base.errors import FileMissingError, NoStoreError, SpecError, StoreUnavailableError
-from trilith.ps.store import filesystem, remote
-from trilith.ps.store.creation import ExclusiveCreation
+from trilith.ps.store.backends import filesystem, remote
+from trilith.ps.store.backends.creation import ExclusiveCreation
 from trilith.ps.store.location import FileInfo
 from trilith.ps.store.opening import LazyStore, open_location
 

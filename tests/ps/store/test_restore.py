@@ -19,15 +19,15 @@ from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard.buckets import even_shard_map
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store import base_format
-from trilith.ps.store.block_file import read_block, write_block
-from trilith.ps.store.compaction import compact
+from trilith.ps.store.changes.reset_filter import build_reset_filter
+from trilith.ps.store.formats import base_format
+from trilith.ps.store.formats.block_file import read_block, write_block
+from trilith.ps.store.formats.rows import bucket_ranges
 from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.merging.compaction import compact
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.names import base_name, block_name
-from trilith.ps.store.reset_filter import build_reset_filter
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.rows import bucket_ranges
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.table import TableSpec
 
 if TYPE_CHECKING:

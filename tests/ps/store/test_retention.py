@@ -15,14 +15,14 @@ from trilith.base.crash_points import listeners
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.envelope import VERSION, FileKind, encode_record
+from trilith.ps.store.formats.envelope import VERSION, FileKind, encode_record
+from trilith.ps.store.lifecycle.retention import PrunePlan, prune
+from trilith.ps.store.lifecycle.snapshots import create_snapshot, delete_snapshot
 from trilith.ps.store.location import UNFINISHED, Location
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest, manifest_to_fields
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.retention import PrunePlan, prune
 from trilith.ps.store.settings import KeepSection
-from trilith.ps.store.snapshots import create_snapshot, delete_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -8,8 +8,8 @@ import pytest
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import Inventory
+from trilith.ps.store.lifecycle.retention import plan_pruning
 from trilith.ps.store.names import parse_cursor
-from trilith.ps.store.retention import plan_pruning
 from trilith.ps.store.settings import StoreSection
 
 GIB, DAY_S, KEEP = 1 << 30, 86_400, StoreSection("store").keep

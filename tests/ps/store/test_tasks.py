@@ -11,16 +11,16 @@ import pytest
 from tests.ps.store.models import Job, rows_of, specs
 from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.block_file import read_block, write_block
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.block_file import read_block, write_block
 from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.merging.reshard import reshard_bases
+from trilith.ps.store.merging.tasks import run_tasks_serially
 from trilith.ps.store.names import BASES, block_name, manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reset_filter import build_reset_filter
-from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import Restorer, ResumeSpec
-from trilith.ps.store.tasks import run_tasks_serially
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
-    from trilith.ps.store.tasks import StoreTask
+    from trilith.ps.store.merging.tasks import StoreTask
 
 PLENTY = 1 << 30
 

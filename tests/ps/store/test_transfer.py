@@ -16,16 +16,16 @@ from trilith.ps.block.merge import changed_row_bytes
 from trilith.ps.dense import slices as dense_slices
 from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
 from trilith.ps.state.legacy import QUANTILES
-from trilith.ps.store.block_file import write_block
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.compatibility import dropped_regressions, find_incompatibilities
+from trilith.ps.store.changes.compatibility import dropped_regressions, find_incompatibilities
+from trilith.ps.store.changes.migration import migrate_dense_description, pad_rows
+from trilith.ps.store.changes.reset_filter import ResetFilter, build_reset_filter, resettable_names
+from trilith.ps.store.changes.transfer import TransferFilter, transfer_differences
 from trilith.ps.store.description import DenseDescription, describe_model
-from trilith.ps.store.migration import migrate_dense_description, pad_rows
+from trilith.ps.store.formats.block_file import write_block
+from trilith.ps.store.merging.compaction import compact
+from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.names import block_name
-from trilith.ps.store.reset_filter import ResetFilter, build_reset_filter, resettable_names
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.transfer import TransferFilter, transfer_differences
+from trilith.ps.store.reading.restore import restore_shards
 
 DEFAULT, LAYER = DESCRIPTION.tables["default"], DESCRIPTION.dense["mlp.w"]
 USER, AGE, BOTH = DESCRIPTION.features

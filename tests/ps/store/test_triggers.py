@@ -16,9 +16,9 @@ from tests.simulation.store import MemoryStore
 from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import iter_encoded_chunks
-from trilith.ps.store import maintenance
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
+from trilith.ps.store.lifecycle import maintenance
+from trilith.ps.store.lifecycle.maintenance import Maintenance, MaintenancePolicy
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.settings import CompactSection, KeepSection
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch

@@ -13,16 +13,16 @@ from tests.ps.store.manifests import make_manifest
 from trilith.base.clock import ManualClock
 from trilith.base.errors import NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.formats.block_file import write_block
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
+from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.snapshots import create_snapshot
-from trilith.ps.store.verify import StoreVerification, verify_store
+from trilith.ps.store.reading.verify import StoreVerification, verify_store
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,15 +16,15 @@ from trilith.base.errors import FencedError, FileMissingError, StoreError, Store
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import block_header
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.lease import StoreLease, acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder, active_lease
+from trilith.ps.store.formats.block_file import write_block
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.names import block_name, merged_block_cursor
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.records.lease import StoreLease, acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder, active_lease
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from trilith.ps.net.selection import Selection, SelectionCache
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, GroupLassoFtrl, Kalman, RowwiseAdaGrad
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.names import name_table_specs
-from trilith.ps.store.rows import BucketRange, row_buckets
+from trilith.ps.store.formats.rows import BucketRange, row_buckets
 from trilith.serving.replica.evidence import evidence_table_name
 from trilith.serving.replica.row_store import make_store_factories
 from trilith.serving.replica.served_blocks import build_replica, replication_selection

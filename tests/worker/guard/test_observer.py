@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from tests.e2e.closed_loop.test_closed_loop import LOOP
+from tests.e2e.closed_loop.test_ignored_fields import FEED
 from tests.e2e.jobs import job_text
-from tests.e2e.test_closed_loop import LOOP
-from tests.e2e.test_ignored_fields import FEED
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 from trilith.model.batch import Batch, FidColumn

@@ -12,9 +12,9 @@ from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.dense.slices import join_deltas, split_deltas
 from trilith.ps.shard.shard import Shard
-from trilith.ps.store.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.module_change import module_change
 from trilith.worker.accounting.state import WorkerState
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
+    from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
-    from trilith.ps.store.module_change import ModuleChange
 
 
 @dataclass(frozen=True, slots=True)

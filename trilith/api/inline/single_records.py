@@ -14,7 +14,7 @@ from trilith.api.inline.predictions import predict_chunks
 from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_to_column
-from trilith.ingest.sources.json_values import get_member
+from trilith.ingest.sources.nested.json_values import get_member
 from trilith.ingest.stream.events import EventChunk
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.catalog_updates import CLEARED

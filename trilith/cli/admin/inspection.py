@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
-    from trilith.ps.store.diff import CheckpointDiff
+    from trilith.ps.store.reading.diff import CheckpointDiff
 
 IDENTITY_BITS = 48
 _LAST_FID = (1 << 64) - 1

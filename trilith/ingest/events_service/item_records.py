@@ -19,7 +19,7 @@ from trilith.ingest.events_service.python_records import values_to_column
 from trilith.ingest.joiner.records import event_times, with_timestamps
 from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.memory import MemorySource
-from trilith.ingest.sources.stored_columns import find_column
+from trilith.ingest.sources.nested.stored_columns import find_column
 from trilith.model.assembly.catalog_updates import CLEARED, read_cleared
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError

@@ -15,8 +15,12 @@ from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.arrow_sizes import MOST_CELLS, check_batch, check_buffers
 from trilith.ingest.log.records import MOST_COLUMNS
-from trilith.ingest.sources.json_columns import all_member_names, json_column, objects_as_columns
-from trilith.ingest.sources.json_records import parse_object_leniently
+from trilith.ingest.sources.formats.json_records import parse_object_leniently
+from trilith.ingest.sources.nested.json_columns import (
+    all_member_names,
+    json_column,
+    objects_as_columns,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import EVENT_TIME
-from trilith.ingest.sources.json_columns import json_column
+from trilith.ingest.sources.nested.json_columns import json_column
 from trilith.model.columns.canonical import as_string
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.store.deletions import follow_deletions
+from trilith.ps.store.records.deletions import follow_deletions
 
 if TYPE_CHECKING:
     import threading

@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches
-from trilith.ingest.sources.json_records import ObjectParser
-from trilith.ingest.sources.stored_columns import ColumnSelector
+from trilith.ingest.sources.formats.json_records import ObjectParser
+from trilith.ingest.sources.nested.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
     EventChunk,
@@ -87,7 +87,7 @@ class _ObjectPayload:
     ) -> None:
         self.columns = (*(columns or ()), *meta)
         if encoding == "tf_example":
-            from trilith.ingest.sources.tf_example import ExampleParser
+            from trilith.ingest.sources.formats.tf_example import ExampleParser
 
             self._parser: ExampleParser | ObjectParser = ExampleParser(columns)
         else:

@@ -17,8 +17,8 @@ from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBu
 from trilith.ingest.kafka.payload import split_metadata, timestamp_ms, with_metadata
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schemas import UnusableMessage
-from trilith.ingest.sources.json_records import ObjectParser, parse_json_object
-from trilith.ingest.sources.records import printable_text
+from trilith.ingest.sources.formats.json_records import ObjectParser, parse_json_object
+from trilith.ingest.sources.text.records import printable_text
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, RejectedRecord, chunks_for_lost_range
 from trilith.ps.stream import Span
 

@@ -24,7 +24,7 @@ from trilith.ingest.kafka.payload import make_payload_decoder
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
 from trilith.ingest.kafka.schemas import SchemaCache
-from trilith.ingest.sources.stored_columns import nested_column_names
+from trilith.ingest.sources.nested.stored_columns import nested_column_names
 from trilith.ingest.stream.events import chunks_for_lost_range, idle_marker_chunk
 from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source
 

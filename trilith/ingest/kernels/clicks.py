@@ -1,4 +1,4 @@
-"""Kernels that generate synthetic click logs; ingest.sources.synthetic describes their model."""
+"""Kernels that generate synthetic click logs; ingest.sources.datasets.synthetic describes their model."""
 
 from __future__ import annotations
 

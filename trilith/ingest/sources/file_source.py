@@ -11,8 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
-from trilith.ingest.sources.fingerprint import HEAD_BYTES, read_head
-from trilith.ingest.sources.parts import (
+from trilith.ingest.sources.file_access.fingerprint import HEAD_BYTES, read_head
+from trilith.ingest.sources.file_access.parts import (
     FilePart,
     PartReader,
     SortingReader,
@@ -21,18 +21,18 @@ from trilith.ingest.sources.parts import (
     sorted_file_parts,
     unsorted_file_parts,
 )
+from trilith.ingest.sources.ordering.shuffled import Shuffler
 from trilith.ingest.sources.recognition import KnownPartitions, assign_partition_names
-from trilith.ingest.sources.shuffled import Shuffler
 from trilith.ingest.stream.source import Source, count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.fingerprint import Fingerprint, KnownFile
-    from trilith.ingest.sources.parts import RecordOrder
-    from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.fingerprint import Fingerprint, KnownFile
+    from trilith.ingest.sources.file_access.parts import RecordOrder
+    from trilith.ingest.sources.file_access.reader import Reader
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.skimming import Skim
 
@@ -52,7 +52,7 @@ class FileSource(Source):
     A partition's name combines the file's name and a hash of its first bytes, so a renamed file stays the
     same partition. Empty files, copies and files that appear after the source was opened are skipped.
 
-    If records are sorted or shuffled, a partition is a fixed range of a file's records (ingest.sources.parts).
+    If records are sorted or shuffled, a partition is a fixed range of a file's records (ingest.sources.file_access.parts).
     """
 
     def __init__(

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import MovedError, SourceError
+from trilith.ingest.sources.file_access.files import Bookmarks, ListingError, is_local
+from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import Bookmarks, ListingError, is_local
-from trilith.ingest.sources.parts import FilePart
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.fingerprint import KnownFile
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.fingerprint import KnownFile
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.skimming import Skim
 

@@ -19,7 +19,7 @@ from trilith.ingest.errors import (
     SourceError,
 )
 from trilith.ingest.log.reader import MOST_MERGED_BYTES, LogCursor
-from trilith.ingest.sources.stored_columns import ColumnSelector
+from trilith.ingest.sources.nested.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from trilith.ingest.log.watermark import NAME as WATERMARK
 from trilith.ingest.log.writer import LogWriter
 from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
 from trilith.ingest.sources.log_partition import LogPartition, LogReadSettings
-from trilith.ingest.sources.stored_columns import column_names, find_column
+from trilith.ingest.sources.nested.stored_columns import column_names, find_column
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, idle_marker_chunk
 
 if TYPE_CHECKING:

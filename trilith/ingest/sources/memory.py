@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from trilith.ingest.arrow import table_to_batch
-from trilith.ingest.sources.stored_columns import find_column, project_columns, undecodable_rows
+from trilith.ingest.sources.nested.stored_columns import (
+    find_column,
+    project_columns,
+    undecodable_rows,
+)
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
 from trilith.ingest.stream.source import Source
 

@@ -1,6 +1,6 @@
 """Decode Parquet files across the cluster with Ray Data, for one worker to train on.
 
-The chunks match those of ingest.sources.columnar.ParquetReader: partitions are files, positions are row
+The chunks match those of ingest.sources.formats.columnar.ParquetReader: partitions are files, positions are row
 numbers, and chunks arrive in file order.
 """
 
@@ -18,21 +18,21 @@ import pyarrow.parquet as pq
 
 from trilith.base.machine import available_cpus
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.columnar import (
+from trilith.ingest.sources.file_access.files import READ_ERRORS
+from trilith.ingest.sources.formats.columnar import (
     ColumnarReader,
     ParquetTable,
     parquet_columns,
     rows_per_batch,
 )
-from trilith.ingest.sources.files import READ_ERRORS
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
     from io import IOBase
 
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.stored_columns import ColumnPath
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.nested.stored_columns import ColumnPath
 
 # A task has about 10 ms of overhead, so small row groups are decoded several at a time.
 _TASK_BYTES = 32 << 20

@@ -8,8 +8,8 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import MovedError
-from trilith.ingest.sources.constant_columns import hive_partition_values
-from trilith.ingest.sources.fingerprint import (
+from trilith.ingest.sources.file_access.constant_columns import hive_partition_values
+from trilith.ingest.sources.file_access.fingerprint import (
     Fingerprint,
     KnownFile,
     parse_partition_name,
@@ -20,7 +20,7 @@ from trilith.ingest.sources.fingerprint import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.file_access.files import DataFile
 
 # Files are compared if this many first bytes match. Keeping thousands of full heads is too costly.
 _START_BYTES = 2 << 10

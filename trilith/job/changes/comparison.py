@@ -20,9 +20,9 @@ from trilith.model.models.pytorch.changes.replay import ReplayError
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
 from trilith.model.recent_examples import read_recent_examples
+from trilith.ps.store.changes.label_change import label_sources, renamed_inputs
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.label_change import label_sources, renamed_inputs
-from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.ps.store.resume import ThrottledProgress
 from trilith.worker.metrics.spec import MetricsSpec
 

@@ -7,14 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.job.changes.unseen_inputs import describe_added_inputs, describe_edited_inputs
 from trilith.job.recipe.provenance import Provenance
-from trilith.ps.store.label_change import describe_label_changes, label_sources, renamed_inputs
-from trilith.ps.store.module_change import module_change
+from trilith.ps.store.changes.label_change import (
+    describe_label_changes,
+    label_sources,
+    renamed_inputs,
+)
+from trilith.ps.store.changes.module_change import module_change
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
-    from trilith.ps.store.module_change import ModuleChange
 
 # The sections of a job file that determine which predictions the same weights give.
 _SECTIONS = ("model", "label", "labels", "negatives", "calibration", "statistics", "pairs")

@@ -14,8 +14,8 @@ from trilith.ps.deletions import is_among
 from trilith.ps.dense.slices import join_deltas
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.weights import FrozenWeights, ShardWeights, create_empty_tables
-from trilith.ps.store.rows import merge_newest, select_rows
-from trilith.ps.store.whole_shard import read_shard_pieces
+from trilith.ps.store.formats.rows import merge_newest, select_rows
+from trilith.ps.store.reading.whole_shard import read_shard_pieces
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

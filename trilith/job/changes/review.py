@@ -14,9 +14,9 @@ from trilith.base.units import RoutineMessage, WarningMessage
 from trilith.job.changes.edits import feature_names, find_edits, has_same_definition
 from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compatibility import find_incompatibilities
+from trilith.ps.store.changes.compatibility import find_incompatibilities
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.worker.accounting.state import read_worker_state
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.heads import new_metrics

@@ -8,8 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from trilith.job.recipe.provenance import Provenance
+    from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
-    from trilith.ps.store.module_change import ModuleChange
 
 # These keys change a feature's values. Editing any other such key needs a reset (ps.features).
 _VALUE_KEYS = ("in_requests", "attribute_of")

@@ -13,7 +13,7 @@ import pyarrow as pa
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
-from trilith.ingest.sources.parts import in_file_order
+from trilith.ingest.sources.file_access.parts import in_file_order
 from trilith.ingest.stream.source import BEYOND
 from trilith.job.data_notes.labels import read_numbers
 from trilith.job.data_notes.notes import check_values, merge_warnings

@@ -69,7 +69,7 @@ def _check_first_values(preview: DataPreview) -> Iterator[str]:
 def _check_renamed_columns(preview: DataPreview) -> Iterable[str]:
     if not preview.heads:
         return ()
-    from trilith.ingest.sources.unrelated_files import attached_rename_warning
+    from trilith.ingest.sources.checks.unrelated_files import attached_rename_warning
 
     return dict.fromkeys(filter(None, map(attached_rename_warning, preview.heads)))
 

@@ -8,9 +8,9 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.datasets.synthetic import SyntheticSource
+from trilith.ingest.sources.file_access.parts import in_file_order
 from trilith.ingest.sources.memory import MemorySource
-from trilith.ingest.sources.parts import in_file_order
-from trilith.ingest.sources.synthetic import SyntheticSource
 from trilith.ingest.stream.closing import close_stream
 from trilith.job.schema.event_source import FilesSource
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.base_models import StoredBases
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
 
 def read_base_model_source(job: LoadedJob) -> ModelSource | None:
@@ -26,7 +26,7 @@ def read_base_model_source(job: LoadedJob) -> ModelSource | None:
     section = job.settings.base
     if section is None:
         return None
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
     with job.located_at("base", "job"):
         file = job.document.resolve_path(section.job)

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import RecordsError
-from trilith.ingest.sources.item_rows import LISTED, ItemRows
-from trilith.ingest.sources.shop_exports import ShopExport, find_name, shop_exports
-from trilith.ingest.sources.unrelated_files import DataFileFinder
+from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
+from trilith.ingest.sources.items.item_rows import LISTED, ItemRows
+from trilith.ingest.sources.items.shop_exports import ShopExport, find_name, shop_exports
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.opening.file import detect_format, source_section
 from trilith.job.opening.formats import FORMATS

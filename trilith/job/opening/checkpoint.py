@@ -22,18 +22,18 @@ from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
-from trilith.ps.store.compatibility import find_incompatibilities
-from trilith.ps.store.deletions import read_deletions
+from trilith.ps.store.changes.compatibility import find_incompatibilities
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.rows import ALL_BUCKETS
+from trilith.ps.store.lifecycle.snapshots import is_publishing_paused
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reset_filter import build_reset_filter
-from trilith.ps.store.restore import adapt_block, reslice_dense
-from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.ps.store.serving_record import HeldModels, read_serving_record
-from trilith.ps.store.snapshots import is_publishing_paused
-from trilith.ps.store.whole_shard import read_shard_pieces
-from trilith.ps.store.withdrawals import read_withdrawals
+from trilith.ps.store.reading.restore import adapt_block, reslice_dense
+from trilith.ps.store.reading.whole_shard import read_shard_pieces
+from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.serving_record import HeldModels, read_serving_record
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.sharded.part import NO_BUCKETS
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.formats.rows import BucketRange
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
-    from trilith.ps.store.rows import BucketRange
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.replica import Replica
 

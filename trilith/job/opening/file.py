@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 from pydantic import TypeAdapter
 
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader
-from trilith.ingest.sources.files import find_files
-from trilith.ingest.sources.fingerprint import read_blocks
-from trilith.ingest.sources.missing_columns import find_missing_columns
-from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
-from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.datasets.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.file_access.constant_columns import ConstantColumnsReader
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.file_access.fingerprint import read_blocks
 from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
 from trilith.job.schema.columns import number_columns, used_columns
 from trilith.job.schema.problems import did_you_mean
@@ -28,8 +28,8 @@ from trilith.job.schema.sources import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
 _TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})

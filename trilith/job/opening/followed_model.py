@@ -20,8 +20,8 @@ from trilith.job.schema.job_file import parse_job
 from trilith.job.tasks import task_of
 from trilith.model.columns.computed import conflicting_source_path
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reset_filter import build_reset_filter
 from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.records.serving_record import ModelSource
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from trilith.ingest.sources.id_fields import IdColumns
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.csv.id_fields import IdColumns
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.job.schema.sources import CsvSource, JsonlSource, ParquetSource, TsvSource
 
 
@@ -52,11 +52,11 @@ class FileFormat:
 
 
 def _delimited(section: CsvSource | TsvSource, options: ReadOptions) -> Reader:
-    from trilith.ingest.sources.delimited import DelimitedReader
-    from trilith.ingest.sources.delimited_text import DelimitedFormat
-    from trilith.ingest.sources.last_line import LastLinePolicy
-    from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
-    from trilith.ingest.sources.text_members import with_json_members
+    from trilith.ingest.sources.csv.delimited import DelimitedReader
+    from trilith.ingest.sources.csv.delimited_text import DelimitedFormat
+    from trilith.ingest.sources.csv.localized_numbers import NumberNormalizer, NumberSeparators
+    from trilith.ingest.sources.nested.text_members import with_json_members
+    from trilith.ingest.sources.text.last_line import LastLinePolicy
 
     # A delimiter of several characters cannot be combined with quotes: quoting is off by default.
     quote = section.quote
@@ -88,8 +88,8 @@ def _delimited(section: CsvSource | TsvSource, options: ReadOptions) -> Reader:
 
 
 def _json_lines(section: JsonlSource, options: ReadOptions) -> Reader:
-    from trilith.ingest.sources.jsonl import JsonLinesReader
-    from trilith.ingest.sources.last_line import LastLinePolicy
+    from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+    from trilith.ingest.sources.text.last_line import LastLinePolicy
 
     return JsonLinesReader(
         select=options.columns,
@@ -104,32 +104,32 @@ def _parquet(section: ParquetSource, options: ReadOptions) -> Reader:
         from trilith.ingest.sources.ray_data import RayDataParquetReader
 
         return RayDataParquetReader(select=options.columns)
-    from trilith.ingest.sources.columnar import ParquetReader
+    from trilith.ingest.sources.formats.columnar import ParquetReader
 
     return ParquetReader(select=options.columns)
 
 
 def _arrow(_: object, options: ReadOptions) -> Reader:
-    from trilith.ingest.sources.columnar import ArrowReader
+    from trilith.ingest.sources.formats.columnar import ArrowReader
 
     return ArrowReader(select=options.columns)
 
 
 def _tfrecord(_: object, options: ReadOptions) -> Reader:
-    from trilith.ingest.sources.tfrecord import TfRecordReader
+    from trilith.ingest.sources.formats.tfrecord import TfRecordReader
 
     return TfRecordReader(options.columns)
 
 
 def _is_tfrecord(head: bytes) -> bool:
-    from trilith.ingest.sources.files import is_tfrecord
+    from trilith.ingest.sources.file_access.files import is_tfrecord
 
     return is_tfrecord(head)
 
 
 def _libsvm(section: Any, options: ReadOptions) -> Reader:
-    from trilith.ingest.sources.last_line import LastLinePolicy
-    from trilith.ingest.sources.libsvm import LibsvmReader
+    from trilith.ingest.sources.formats.libsvm import LibsvmReader
+    from trilith.ingest.sources.text.last_line import LastLinePolicy
 
     last_lines = LastLinePolicy(are_final=options.are_final)
     return LibsvmReader(section.format == "libffm", options.columns, last_lines)
@@ -145,7 +145,7 @@ def _has_entries(head: bytes, keys: int) -> bool:
 
 
 def _click_log(section: Any, _: ReadOptions) -> Reader:
-    from trilith.ingest.sources.click_logs import AvazuReader, criteo_reader
+    from trilith.ingest.sources.datasets.click_logs import AvazuReader, criteo_reader
 
     return criteo_reader() if section.format == "criteo" else AvazuReader()
 

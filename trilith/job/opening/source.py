@@ -13,21 +13,21 @@ from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceError
 from trilith.ingest.joiner.spec import POSITION
 from trilith.ingest.kafka.payload import is_metadata_column
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader
-from trilith.ingest.sources.file_source import FileSource
-from trilith.ingest.sources.files import would_include
-from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.missing_columns import find_missing_columns
-from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
-from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.stored_columns import column_names
-from trilith.ingest.sources.synthetic import (
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.checks.unrelated_files import DataFileFinder, RelatedFilesReader
+from trilith.ingest.sources.datasets.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.datasets.synthetic import (
     ClickStreamSpec,
     SyntheticClicks,
     WideStreamSpec,
     WideSyntheticClicks,
 )
-from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
+from trilith.ingest.sources.file_access.constant_columns import ConstantColumnsReader
+from trilith.ingest.sources.file_access.files import would_include
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.nested.stored_columns import column_names
+from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.stream.joiner_marks import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.formats import ReadOptions, make_reader
@@ -58,12 +58,12 @@ if TYPE_CHECKING:
 
     from trilith.ingest.events_service.served_log import ServedLogSource
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.ingest.sources.columnar import ColumnarReader
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.id_fields import IdColumns
+    from trilith.ingest.sources.csv.id_fields import IdColumns
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
+    from trilith.ingest.sources.formats.columnar import ColumnarReader
     from trilith.ingest.sources.log_source import LogSource
-    from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob

@@ -11,7 +11,7 @@ from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import NegativeSampler
-from trilith.ingest.sources.item_list import ItemListSource
+from trilith.ingest.sources.items.item_list import ItemListSource
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import (
@@ -31,7 +31,7 @@ from trilith.model.assembly.explode import LABEL
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.sources import StagesSection

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.passes import (
+from trilith.ingest.sources.ordering.passes import (
     LABELS,
     SourcePass,
     partition_name_in_pass,

@@ -67,7 +67,7 @@ def _delayed_examples_path(plan: Deployment) -> Path | None:
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None
-    from trilith.ps.store.local import LocalLocation
+    from trilith.ps.store.backends.local import LocalLocation
     from trilith.ps.store.opening import open_location
 
     location = open_location(url)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
-from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.job.recipe.pooling import DefaultPooling
 from trilith.job.recipe.recommender import selection_rules
 from trilith.job.schema.events import EVENT_TIMES

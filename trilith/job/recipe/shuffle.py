@@ -8,7 +8,7 @@ from trilith.job.schema.compatibility import has_traits
 from trilith.job.schema.event_source import FilesSource
 
 if TYPE_CHECKING:
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
 
@@ -35,7 +35,7 @@ def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
         group = events.user if events else group
     if not is_forced and (not spec.recipe.shuffles or has_traits(job.document, _NEEDS_ORDER)):
         return None
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
 
     ids = examples.id_columns
     return ShuffleRule(

@@ -50,7 +50,7 @@ def with_state_tables(
     """
     stored = {}
     if learned is not None:
-        from trilith.ps.store.migration import migrate_table
+        from trilith.ps.store.changes.migration import migrate_table
 
         names = learned.description.state_tables.difference(learned.reset)
         names.difference_update(filter_name_tables(names))

@@ -5,8 +5,8 @@ from typing import Annotated, Any, Literal
 from pydantic import Discriminator, Field
 
 from trilith.base.section import Text, key
-from trilith.ingest.sources.json_types import JsonType
-from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.formats.json_types import JsonType
 from trilith.job.schema.event_source import EventSource, FilesSource, order_by_field, path_field
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.section import PydanticSection

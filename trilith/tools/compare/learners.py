@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.clock import thread_cpu_s
 from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.passes import pass_number
+from trilith.ingest.sources.ordering.passes import pass_number
 from trilith.model.models.pytorch.device import Placement
 from trilith.tools.compare.blocks import BlockSums
 from trilith.tools.compare.shared_batches import SharedBatches

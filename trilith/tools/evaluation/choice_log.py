@@ -14,7 +14,7 @@ from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.joiner.keys import compute_join_keys
 from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST, TIME
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log_folder
-from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.stream.joiner_marks import (
     ACTED,
     COUNTER,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.sources.item_rows import DRAFT_VALUES
+from trilith.ingest.sources.items.item_rows import DRAFT_VALUES
 from trilith.job.data_notes.times import DATE_PATTERNS
 from trilith.model.columns.dates import date_seconds
 from trilith.model.columns.numbers import parse_numbers

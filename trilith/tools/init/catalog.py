@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.sources import shop_exports
-from trilith.ingest.sources.item_rows import DRAFT_VALUES, LISTED
+from trilith.ingest.sources.items import shop_exports
+from trilith.ingest.sources.items.item_rows import DRAFT_VALUES, LISTED
 from trilith.tools.init.attributes import (
     GROUPS,
     TEXTS,

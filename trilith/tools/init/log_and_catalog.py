@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.unrelated_files import DataFileFinder
+from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import ExcludedColumn, Options

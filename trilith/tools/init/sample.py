@@ -12,13 +12,16 @@ import numpy as np
 
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.constant_columns import ConstantColumnsReader, hive_partition_values
+from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
+from trilith.ingest.sources.file_access.constant_columns import (
+    ConstantColumnsReader,
+    hive_partition_values,
+)
 from trilith.ingest.sources.file_source import natural_key
-from trilith.ingest.sources.libsvm import LibsvmReader
-from trilith.ingest.sources.stored_columns import column_names
+from trilith.ingest.sources.formats.libsvm import LibsvmReader
+from trilith.ingest.sources.nested.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
-from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.source import count_records
 from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
@@ -45,8 +48,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64
-    from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk, RejectedRecord
 
     # Yields the chunks of one file, starting at the given record offset.

@@ -15,11 +15,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.click_logs import CRITEO_COLUMNS
-from trilith.ingest.sources.content import BrokenStreamError, TextContent
-from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
-from trilith.ingest.sources.quoting import required_fields
+from trilith.ingest.sources.csv.localized_numbers import NumberNormalizer, NumberSeparators
+from trilith.ingest.sources.datasets.click_logs import CRITEO_COLUMNS
+from trilith.ingest.sources.file_access.content import BrokenStreamError, TextContent
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.text.quoting import required_fields
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
@@ -28,7 +28,7 @@ from trilith.tools.init.errors import InitError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.file_access.files import DataFile
     from trilith.model.columns.arrow import Column
 
 # In order of preference. Hive writes \x01.

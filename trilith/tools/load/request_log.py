@@ -99,7 +99,7 @@ def _group_requests(
 
 
 def _read_batches(path: str) -> Iterator[pa.RecordBatch]:
-    from trilith.ingest.sources.files import find_files
+    from trilith.ingest.sources.file_access.files import find_files
     from trilith.ingest.sources.log_source import LogSource
     from trilith.job.opening.file import all_columns_reader
 

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.sources.parts import FilePart
-from trilith.ingest.sources.passes import strip_pass_suffix
+from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ps.stream import display_name, parse_stage_partition

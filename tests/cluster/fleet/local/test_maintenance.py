@@ -12,7 +12,7 @@ from tests.cluster.fleet.local.operated import Operated, result
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import StoreUnavailableError
-from trilith.cluster.coordinator.checkpoints import Checkpoints
+from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.operations import resharding
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.engine.checkpoint_store import CheckpointStore

@@ -13,7 +13,7 @@ from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.stream.source import Source
 
 if TYPE_CHECKING:

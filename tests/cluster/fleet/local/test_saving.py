@@ -14,14 +14,14 @@ from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
-from trilith.cluster.coordinator import checkpoints
+from trilith.cluster.coordinator.checkpointing import checkpoints
 from trilith.cluster.coordinator.schedule import IntervalTimer
 from trilith.cluster.errors import UnsavedError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.lease import acquire_lease
-from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import acquire_lease
+from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.writer import StoreWriter
 from trilith.worker.accounting.state import read_worker_state
 

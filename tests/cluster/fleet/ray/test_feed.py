@@ -9,7 +9,7 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.processes import start
-from tests.e2e.test_served_feed import EVENTS, ITEMS, Site, init_from_items
+from tests.e2e.retrieval.test_served_feed import EVENTS, ITEMS, Site, init_from_items
 from tests.ports import free_port
 
 __all__ = ["start"]

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.jobs import write_job
-from tests.e2e.test_gpus import SOURCE, gpu_model, run_command, used_devices
+from tests.e2e.pytorch.test_gpus import SOURCE, gpu_model, run_command, used_devices
 from tests.more import extra_cases
 from tests.ray_cluster import add_machine
 

@@ -24,10 +24,17 @@ import trilith
 from tests.api.clicks import IDS, clicks, model_of
 from tests.conditions import until
 from tests.e2e import shop
+from tests.e2e.features.test_pair_counts import mean_error, paired_job
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
-from tests.e2e.test_pair_counts import mean_error, paired_job
-from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported_recipe, saved_recipe
+from tests.e2e.modeling.test_recipe import (
+    SLATES,
+    fitted,
+    job_in,
+    recipe_in,
+    reported_recipe,
+    saved_recipe,
+)
 from tests.e2e.tiers import WEEKLY, train_base_model, write_weekly
 from tests.job import test_shuffle
 from tests.more import extra_cases
@@ -54,7 +61,7 @@ from trilith.job.planner import resolve_plan
 from trilith.job.schema.operator_sections import ResourcesSection
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 

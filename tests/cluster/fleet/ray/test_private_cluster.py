@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.conditions import DEADLINE_S, until
-from tests.e2e.test_ray_up import JOB
+from tests.e2e.ray_up.test_ray_up import JOB
 from trilith.cli.admin.app import app as admin
 from trilith.cli.app import app
 from trilith.cluster.errors import RunError

@@ -21,7 +21,7 @@ from trilith.cluster.fleet.ray.sharing import SharedPaths, Witness
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store import opening
-from trilith.ps.store.identity import ensure_identity
+from trilith.ps.store.records.identity import ensure_identity
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,7 +9,7 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e import shop
-from tests.e2e.test_sliced_dense import NEVER, dense_in, sliced_in
+from tests.e2e.training.test_sliced_dense import NEVER, dense_in, sliced_in
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText

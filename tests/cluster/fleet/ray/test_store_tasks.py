@@ -16,12 +16,12 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.identity import ensure_identity
-from trilith.ps.store.maintenance import _compact_chain
+from trilith.ps.store.lifecycle.maintenance import _compact_chain
+from trilith.ps.store.merging.reshard import reshard_bases
+from trilith.ps.store.merging.tasks import StoreTask, run_tasks_serially
 from trilith.ps.store.names import BASES
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reshard import reshard_bases
-from trilith.ps.store.tasks import StoreTask, run_tasks_serially
+from trilith.ps.store.records.identity import ensure_identity
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ray.cluster_utils import Cluster
 
     from trilith.ps.store.location import Location
-    from trilith.ps.store.tasks import RunTasks
+    from trilith.ps.store.merging.tasks import RunTasks
 
 pytestmark = pytest.mark.system
 

@@ -10,14 +10,14 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.files import DataFile
+from trilith.ingest.sources.file_access.files import DataFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from io import IOBase
 
-    from trilith.ingest.sources.columnar import StoredTable
-    from trilith.ingest.sources.stored_columns import ColumnPath
+    from trilith.ingest.sources.formats.columnar import StoredTable
+    from trilith.ingest.sources.nested.stored_columns import ColumnPath
     from trilith.ingest.sources.tables.lake_table import Column, TableFile
 
     Opener = Callable[[DataFile, IOBase], StoredTable]
@@ -43,7 +43,7 @@ def child_fields(kind: Any) -> list[Any]:
 
 
 class MappedTable:
-    """An open data file with the columns of its table; see ingest.sources.columnar.StoredTable.
+    """An open data file with the columns of its table; see ingest.sources.formats.columnar.StoredTable.
 
     Values keep the type that the file has for them.
     """

@@ -16,8 +16,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.constant_columns import hive_partition_values
-from trilith.ingest.sources.table_logs import DELTA_LOG
+from trilith.ingest.sources.file_access.constant_columns import hive_partition_values
+from trilith.ingest.sources.file_access.table_logs import DELTA_LOG
 from trilith.ingest.sources.tables.columns import child_fields
 from trilith.ingest.sources.tables.lake_table import Column, Commit, LakeTable, TableFile
 from trilith.ingest.sources.tables.row_values import has_bounds
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
-    from trilith.ingest.sources.constant_columns import Constants
+    from trilith.ingest.sources.file_access.constant_columns import Constants
     from trilith.ingest.sources.tables.lake_table import Bounds, TableFolder
 
 # The reader features that this module and the library implement together.

@@ -18,8 +18,8 @@ import pyarrow.parquet as pq
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.files import resolve_filesystem
-from trilith.ingest.sources.table_logs import ICEBERG_LOG
+from trilith.ingest.sources.file_access.files import resolve_filesystem
+from trilith.ingest.sources.file_access.table_logs import ICEBERG_LOG
 from trilith.ingest.sources.tables.columns import child_fields
 from trilith.ingest.sources.tables.iceberg_versions import decode_metadata
 from trilith.ingest.sources.tables.lake_table import (
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
-    from trilith.ingest.sources.constant_columns import Constants
+    from trilith.ingest.sources.file_access.constant_columns import Constants
     from trilith.ingest.sources.tables.lake_table import Bounds
 
 # With this FileIO the library finds servers and credentials as our own file systems do.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.table_logs import ICEBERG_LOG, list_metadata_files
+from trilith.ingest.sources.file_access.table_logs import ICEBERG_LOG, list_metadata_files
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from trilith.ingest.sources.files import DataFile, resolve_filesystem
-from trilith.ingest.sources.stored_columns import find_column
+from trilith.ingest.sources.file_access.files import DataFile, resolve_filesystem
+from trilith.ingest.sources.nested.stored_columns import find_column
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
-    from trilith.ingest.sources.constant_columns import Constants
+    from trilith.ingest.sources.file_access.constant_columns import Constants
 
     # The lowest and the highest value that a top-level column can have in a file.
     Bounds = Mapping[str, tuple[Any, Any]]

@@ -11,8 +11,8 @@ import pyarrow.parquet as pq
 
 from trilith.base.redaction import is_secret_name, redact_text, redact_url, url_secrets
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.files import resolve_filesystem
-from trilith.ingest.sources.table_logs import (
+from trilith.ingest.sources.file_access.files import resolve_filesystem
+from trilith.ingest.sources.file_access.table_logs import (
     DELTA,
     HUDI,
     ICEBERG,

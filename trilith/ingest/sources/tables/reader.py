@@ -11,10 +11,10 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
-from trilith.ingest.sources.files import READ_ERRORS, DataFile
-from trilith.ingest.sources.reader import Reader
-from trilith.ingest.sources.stored_columns import find_column, project_columns
+from trilith.ingest.sources.file_access.files import READ_ERRORS, DataFile
+from trilith.ingest.sources.file_access.reader import Reader
+from trilith.ingest.sources.formats.columnar import ColumnarReader, ParquetTable
+from trilith.ingest.sources.nested.stored_columns import find_column, project_columns
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.closing import close_stream

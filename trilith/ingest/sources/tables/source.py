@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.ingest.sources.columnar import ParquetTable
-from trilith.ingest.sources.fingerprint import parse_partition_name
-from trilith.ingest.sources.parts import FilePart, in_file_order
-from trilith.ingest.sources.shuffled import Shuffler
-from trilith.ingest.sources.table_logs import ICEBERG_DATA
+from trilith.ingest.sources.file_access.fingerprint import parse_partition_name
+from trilith.ingest.sources.file_access.parts import FilePart, in_file_order
+from trilith.ingest.sources.file_access.table_logs import ICEBERG_DATA
+from trilith.ingest.sources.formats.columnar import ParquetTable
+from trilith.ingest.sources.ordering.shuffled import Shuffler
 from trilith.ingest.sources.tables.reader import (
     LakeRowReader,
     LakeTableReader,
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
-    from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.sources.shuffled import ShuffleRule
+    from trilith.ingest.sources.file_access.reader import Reader
+    from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.columns import Opener
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
     from trilith.ingest.sources.tables.rewrites import Mask

@@ -23,7 +23,7 @@ from trilith.model.graph import OPSET
 from trilith.model.models.pytorch.fingerprint import TRACED_EXAMPLES, graph_key
 from trilith.model.models.pytorch.module import import_torch, persistent_buffers
 from trilith.model.models.pytorch.parity import RuntimePair
-from trilith.ps.store.graphs import EXPORT_DEADLINE_S
+from trilith.ps.store.records.graphs import EXPORT_DEADLINE_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

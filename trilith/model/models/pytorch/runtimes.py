@@ -18,8 +18,8 @@ from trilith.model.errors import ModelError
 from trilith.model.models.pytorch.checked_runtime import FALLBACK, CheckedRuntime
 from trilith.model.models.pytorch.export import Runtime, export_in_subprocess, verify_graph
 from trilith.model.models.pytorch.fingerprint import graph_key
-from trilith.ps.store.graphs import StoredGraphs
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.graphs import StoredGraphs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

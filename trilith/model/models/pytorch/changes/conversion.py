@@ -23,8 +23,8 @@ from trilith.model.models.pytorch.changes.stored_module import (
     without_bytes,
 )
 from trilith.model.models.pytorch.changes.trace import Trace
-from trilith.ps.store.label_change import label_sources, renamed_inputs
-from trilith.ps.store.module_change import FRESH, AxisMatch, ModuleChange, Move
+from trilith.ps.store.changes.label_change import label_sources, renamed_inputs
+from trilith.ps.store.changes.module_change import FRESH, AxisMatch, ModuleChange, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.stored_module import StoredModule
     from trilith.model.models.pytorch.changes.trace import Shape
     from trilith.model.models.pytorch.module import ModuleSpec
+    from trilith.ps.store.changes.module_change import Shifts
     from trilith.ps.store.description import ModelDescription
-    from trilith.ps.store.module_change import Shifts
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import numpy as np
 
 from trilith.model.models.pytorch.changes.owner_sets import are_nested
-from trilith.ps.store.module_change import AxisMatch, Move
+from trilith.ps.store.changes.module_change import AxisMatch, Move
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable, Mapping, Sequence

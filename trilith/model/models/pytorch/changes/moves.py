@@ -10,7 +10,7 @@ from trilith.model.models.pytorch.changes.biases import bias_shifts
 from trilith.model.models.pytorch.changes.matching import match_variable
 from trilith.model.models.pytorch.changes.owner_sets import union
 from trilith.model.models.pytorch.changes.trial import Trial
-from trilith.ps.store.module_change import FRESH, ModuleChange, Move
+from trilith.ps.store.changes.module_change import FRESH, ModuleChange, Move
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -20,7 +20,7 @@ from trilith.model.models.pytorch.changes.moves import MovePlanner
 from trilith.model.models.pytorch.changes.pairing import pair_by_name, pair_by_use
 from trilith.model.models.pytorch.changes.trace import Trace
 from trilith.model.models.pytorch.changes.version import Version
-from trilith.ps.store.module_change import FRESH, ModuleChange
+from trilith.ps.store.changes.module_change import FRESH, ModuleChange
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

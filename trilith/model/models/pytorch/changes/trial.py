@@ -12,7 +12,7 @@ from trilith.model.models.pytorch.changes.examples import example_inputs
 from trilith.model.models.pytorch.changes.interpreter import run_trace
 from trilith.model.models.pytorch.changes.trace import EXAMPLES, describe_error
 from trilith.model.models.pytorch.module import import_torch
-from trilith.ps.store.module_change import AxisIndexes
+from trilith.ps.store.changes.module_change import AxisIndexes
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.job_edit import JobEdit
     from trilith.model.models.pytorch.changes.operators import Tensor
     from trilith.model.models.pytorch.changes.version import Version
-    from trilith.ps.store.module_change import Move
+    from trilith.ps.store.changes.module_change import Move
 
 # Relative to the largest logit. Sums in another order differ by about 1e-6.
 _TOLERANCE = 3e-5

@@ -1,0 +1,4 @@
+"""Create model versions and checkpoints, and choose the one from which a job resumes.
+
+Interface: `checkpoints`, `barrier`, `last_checkpoint` and `recovery`.
+"""

@@ -1,0 +1,472 @@
+"""Create model versions and checkpoints. Shard leaders save their changes, then the coordinator commits."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from trilith.base.crash_points import crash_point
+from trilith.base.errors import (
+    BlockGapError,
+    FileMissingError,
+    NonFiniteWeightsError,
+    NotLeadingError,
+    NotSharedError,
+    PsError,
+    ShardUnavailableError,
+    StaleTermError,
+    StoreError,
+    error_signature,
+)
+from trilith.cluster.coordinator.checkpointing.layer_schedule import LayerSchedule
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
+from trilith.cluster.coordinator.state.leaders import make_deadline_extender
+from trilith.ingest.sources.ordering.passes import strip_pass_suffix
+from trilith.ps.shard.layer_sync import Layers, layer_bytes, layer_interval_s
+from trilith.ps.store.names import parse_shard_number
+from trilith.ps.store.writer import WrittenEpoch
+from trilith.worker.accounting.state import read_worker_state
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from contextlib import AbstractContextManager
+
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.cluster.coordinator.state.leaders import ShardLeader
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.ps.block.block import Block
+    from trilith.ps.server.port import SavedBlock
+    from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.worker.accounting.state import WorkerState
+
+# How long sealing and saving may go without progress.
+_SEAL_S = 10.0
+_SAVE_S = 120.0
+# How long a checkpoint waits for the workers to report their metrics for it.
+_COUNTED_S = 2.0
+# Number and length of the waits for in-process workers to pause. A batch may be large.
+_STOP_LOOKS, _STOP_POLL_S = 200, 0.05
+# How often a caller that waits for another checkpoint reports the wait.
+_POLL_S = 0.1
+# Leaders free a smaller checkpoint's blocks at their next save, which spares them a call.
+_RELEASE_BYTES = 16 << 20
+
+
+@dataclass(slots=True)
+class _SavedBlocks:
+    """The model updates that the shard leaders saved for one checkpoint, by shard.
+
+    If `is_cut` is True, the workers were paused for the checkpoint, and `counted` is their state at the time.
+    """
+
+    at: int
+    led: dict[int, ShardLeader]
+    blocks: dict[int, SavedBlock] = field(default_factory=dict)
+    is_cut: bool = False
+    counted: WorkerState | None = None
+
+    def heads(self) -> dict[int, Block]:
+        return {shard: saved.head for shard, saved in self.blocks.items() if not saved.quiet}
+
+
+class Checkpoints:
+    """Creates model versions and commits checkpoints, on schedule or on request. Thread-safe.
+
+    suspect: Called with a shard whose leader failed a request.
+    restore: Called with a shard that must be restored, because its updates do not continue the saved ones.
+    milestone: Returns a value that changes whenever replicas need the newest layers at once, or None if they must wait.
+    """
+
+    def __init__(
+        self,
+        job: CoordinatorContext,
+        suspect: Callable[[int], None],
+        restore: Callable[[int], None],
+        milestone: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._job = job
+        self._suspect = suspect
+        self._restore = restore
+        self._milestone = milestone
+        specs = job.layout.specs
+        every_s = layer_interval_s(specs, job.plan.serve.layer_sync_interval_s)
+        self._layers = None if every_s is None else LayerSchedule(layer_bytes(specs), every_s)
+        self._commit_lock = threading.RLock()
+        self._seal_lock = threading.Lock()
+        self._rows: dict[int, Mapping[str, int]] = {}
+        self._last_errors: dict[int, str] = {}
+        # A counter that is incremented to ask the workers to report their state for a checkpoint.
+        self.state_request = 0
+        # Whether workers must pause between two batches.
+        self.is_cutting = False
+        # The number of seals so far, and the monotonic time of the last one.
+        self.seals = 0
+        self.sealed_s = job.clock.monotonic_s()
+
+    @property
+    def paces_layers(self) -> bool:
+        """Whether only some model versions have the layers."""
+        return self._layers is not None
+
+    @property
+    def _store(self) -> CheckpointStore:
+        return self._job.store.require_store("a checkpoint")
+
+    @contextmanager
+    def block_checkpoints(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
+        """Wait for any running checkpoint, then block new ones. Raises OperationCancelledError."""
+        while not self._commit_lock.acquire(timeout=_POLL_S):
+            requested.report_waiting("the current checkpoint to be saved")
+        try:
+            requested.end_wait()
+            yield
+        finally:
+            self._commit_lock.release()
+
+    def seal(self, deadline_s: float = _SEAL_S, layers: Layers = Layers.OMITTED) -> int:
+        """Create a model version on every shard that has a leader, and return its number.
+
+        Shards that do not respond in time are skipped. Training continues meanwhile.
+        layers: The readers that get large layers even if they are not due.
+        """
+        with self._sealing_lock():
+            if due := self._add_due_layers(layers):
+                deadline_s = max(deadline_s, _SEAL_S)
+            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch(), due).at
+
+    def _add_due_layers(self, layers: Layers) -> Layers | None:
+        """Return the readers that get the layers with the next version, or None if every version has them."""
+        job = self._job
+        if self._layers is None:
+            return None
+        milestone = self._milestone()
+        if milestone is not None and self._layers.begin_if_due(
+            job.clock.monotonic_s(), job.members.progress()[0], milestone
+        ):
+            layers |= Layers.SERVED | (Layers.SAVED if job.has_standbys else Layers.OMITTED)
+        return layers if job.fleet.replicas else layers & Layers.SAVED
+
+    def commit(
+        self,
+        *,
+        whole: bool = False,
+        is_served: bool = False,
+        is_wanted: Callable[[bool], bool] = lambda _: True,
+        requested: WaitReporter = NO_REPORTER,
+    ) -> Manifest | None:
+        """Commit a checkpoint of the updates since the last checkpoint.
+
+        1. Create a model version on all shards, between two batches if the workers pause for checkpoints.
+        2. Have all shard leaders write their unsaved changes in parallel. Save the recent examples if they are due.
+        3. If the workers did not pause, wait briefly for their metrics.
+        4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
+
+        A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
+        is set. `is_wanted` is called after step 3, with whether the metrics arrived in time. Returns None if it
+        is false or if nothing changed. Raises FencedError, StaleTermError, StoreError, OperationCancelledError
+        and, if `whole` is set, the shard servers' errors. With `is_served`, replicas get large layers at once.
+        """
+        with self.block_checkpoints(requested), self._store.timed_call():
+            saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
+            if not saved.heads() and not self._store.is_in_doubt:
+                return None
+            counted, has_metrics = self._worker_state_for(saved)
+            if not is_wanted(has_metrics):
+                return None
+            self._drop_replaced_blocks(saved, whole=whole)
+            crash_point("checkpoint.commit")
+            return self._commit(saved, counted, self._job.ownership.skips)
+
+    def commit_all(
+        self,
+        *,
+        worker: bytes | None = None,
+        skips: Skips | None = None,
+        is_served: bool = False,
+        requested: WaitReporter = NO_REPORTER,
+    ) -> Manifest:
+        """Commit a checkpoint of all shards, even if nothing changed. See commit().
+
+        If given, `worker` replaces the serialized worker state, and `skips` the offset ranges to skip.
+        """
+        with self.block_checkpoints(requested):
+            job = self._job
+            saved = self._seal_and_save(whole=True, requested=requested, is_served=is_served)
+            worker = self._worker_state_for(saved)[0] if worker is None else worker
+            self._drop_replaced_blocks(saved, whole=True)
+            return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
+
+    def commit_chains(self) -> Manifest:
+        """Commit a checkpoint from the shard files already in the store, without saving new changes."""
+        with self._commit_lock:
+            job = self._job
+            saved = _SavedBlocks(job.epochs.next_epoch(), {})
+            return self._commit(saved, self._current_worker_state(), job.ownership.skips)
+
+    def commit_latest_metrics(self) -> None:
+        """Commit another checkpoint if the newest one lacks the workers' latest metrics."""
+        with self._commit_lock:
+            newest, state = self._store.newest, self._job.members.merged_state()
+            known = None if newest is None else read_worker_state(newest)
+            if known is None or state is None:
+                return
+            # A late report or a correction changes the count, but may not move the offsets.
+            if known.positions != state.positions or known.examples != state.examples:
+                self.commit_chains()
+
+    def _seal_and_save(
+        self, *, whole: bool, requested: WaitReporter, is_served: bool
+    ) -> _SavedBlocks:
+        job = self._job
+        with self._sealing_lock():
+            epoch, is_cut, counted = job.epochs.next_epoch(), False, None
+            layers = self._add_due_layers(
+                Layers.SAVED | (Layers.SERVED if is_served else Layers.OMITTED)
+            )
+            if job.fleet.stops_at_checkpoints:
+                is_cut, counted = self._seal_between_batches(epoch, layers)
+            crash_point("checkpoint.seal")
+            saved = self._seal_shards(
+                "seal a checkpoint", _SEAL_S, epoch, layers, whole=whole, requested=requested
+            )
+        saved.is_cut, saved.counted = is_cut, counted
+        crash_point("checkpoint.save")
+        self._save_shards(saved, whole=whole, requested=requested)
+        job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
+        return saved
+
+    def _sealing_lock(self) -> AbstractContextManager[object]:
+        """Return a lock that serializes model version creation, or a no-op if workers never pause."""
+        return self._seal_lock if self._job.fleet.stops_at_checkpoints else nullcontext()
+
+    def _seal_between_batches(
+        self, epoch: int, layers: Layers | None
+    ) -> tuple[bool, WorkerState | None]:
+        """Create a model version on all shards while the workers are paused between batches.
+
+        Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
+        """
+        job = self._job
+        # Errors of this call and of the cut are ignored, because they recur when the epoch is sealed.
+        job.fanout.call_all(
+            "allocate memory for a checkpoint",
+            job.leaders.by_shard(),
+            lambda _, leader: leader.instance.port.prepare_seal(job.term),
+            _SEAL_S,
+        )
+        now_us = job.clock.now_us()
+        self.state_request += 1
+        self.is_cutting = True
+        job.fleet.request_heartbeat()
+        try:
+            for _ in range(_STOP_LOOKS):
+                if job.members.wait_for(self._are_workers_paused, _STOP_POLL_S):
+                    break
+            else:
+                return False, None
+            job.fanout.call_all(
+                "cut",
+                job.leaders.by_shard(),
+                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us, layers),
+                _SEAL_S,
+            )
+            return True, job.members.merged_state()
+        finally:
+            self.is_cutting = False
+            job.fleet.request_heartbeat()
+
+    def _are_workers_paused(self) -> bool:
+        """Return whether every live worker is paused between two batches and has reported its state."""
+        job = self._job
+        for worker in range(job.fleet.workers):
+            process, heartbeat = (
+                job.fleet.worker_process(worker),
+                job.members.last_heartbeat(worker),
+            )
+            if process is not None and (
+                heartbeat is None
+                or (heartbeat.process, heartbeat.responded) != (process, self.state_request)
+            ):
+                return False
+        return True
+
+    def _worker_state_for(self, saved: _SavedBlocks) -> tuple[bytes | None, bool]:
+        """Return the encoded worker state, and whether its metrics cover the saved blocks."""
+        if saved.is_cut:
+            return None if saved.counted is None else saved.counted.encode(), True
+        crash_point("checkpoint.wait_for_metrics")
+        has_metrics = self._wait_for_worker_state(saved.heads())
+        return self._current_worker_state(), has_metrics
+
+    def _current_worker_state(self) -> bytes | None:
+        state = self._job.members.merged_state()
+        return None if state is None else state.encode()
+
+    def _commit(self, saved: _SavedBlocks, worker: bytes | None, skips: Skips) -> Manifest:
+        n_bytes = sum(block.n_bytes for block in saved.blocks.values())
+        rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
+        if not rows and (start := self._store.newest) and not start.positions:  # a warm start
+            rows = {name: n for name, n in start.rows.items() if name in start.description.tables}
+        written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
+        try:
+            manifest = self._store.commit(written)
+        except FileMissingError as error:
+            shard = parse_shard_number(error.name)
+            if shard not in saved.led:
+                raise
+            writer = saved.led[shard]
+            raise NotSharedError(
+                f"a checkpoint was not committed, because {error}; check that the machine of "
+                f"{writer.instance.name} ({writer.leader.address}) shares the store, and that nothing "
+                "else deletes its files"
+            ) from error
+        if n_bytes >= _RELEASE_BYTES:
+            self._job.fanout.call_all(
+                "free the saved blocks",
+                {shard: saved.led[shard] for shard in written.headers},
+                lambda shard, led: led.instance.port.drop_saved(written.headers[shard].cursor),
+                _SEAL_S,
+            )
+        return manifest
+
+    def clear_row_counts(self) -> None:
+        """Forget the row counts of the old shards after resharding."""
+        self._rows.clear()
+
+    def _seal_shards(
+        self,
+        what: str,
+        deadline_s: float,
+        epoch: int,
+        layers: Layers | None,
+        *,
+        whole: bool = False,
+        requested: WaitReporter = NO_REPORTER,
+    ) -> _SavedBlocks:
+        job, now_us = self._job, self._job.clock.now_us()
+        led = job.leaders.by_shard()
+        self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
+        if whole and len(led) < job.shard_count:
+            raise ShardUnavailableError("a shard", "its leader is being replaced")
+        answers = job.fanout.call_all(
+            what,
+            led,
+            lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us, layers),
+            deadline_s,
+            requested,
+            # The next periodic version does not wait for a slow shard.
+            make_deadline_extender("seal") if deadline_s >= _SEAL_S else None,
+        )
+        for cursor in answers.results.values():
+            job.epochs.record(cursor.epoch)
+        if self._layers and layers and answers.errors:
+            self._layers.record_failure(job.clock.monotonic_s())
+        self._handle_leader_errors(answers.errors)
+        if whole:
+            answers.raise_first_error()
+        return _SavedBlocks(epoch, {shard: led[shard] for shard in answers.results})
+
+    def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
+        job = self._job
+        after = {chain.shard: chain.cursor for chain in self._store.chains}
+        upto = saved.at if saved.is_cut else None
+        answers = job.saving.call_all(
+            "save",
+            saved.led,
+            lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
+            _SAVE_S,
+            requested,
+            make_deadline_extender("save"),
+        )
+        self._handle_leader_errors(answers.errors)
+        if whole:
+            answers.raise_first_error()
+        saved.blocks = dict(answers.results)
+        for shard in saved.heads():
+            self._last_errors.pop(shard, None)
+        self._drop_replaced_blocks(saved, whole=whole)
+        self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
+
+    def _drop_replaced_blocks(self, saved: _SavedBlocks, *, whole: bool) -> None:
+        """Discard changes saved by shard leaders that were since replaced, as a new leader cannot build on
+        them.
+
+        If a leader is replaced while the manifest is written, the new leader is restored from the store.
+        """
+        for shard in list(saved.blocks):
+            if self._job.leaders.leader_of(shard) is not saved.led[shard]:
+                if whole:
+                    raise ShardUnavailableError(f"shard {shard}", "its leader is being replaced")
+                del saved.blocks[shard]
+
+    def _handle_leader_errors(self, errors: Mapping[int, PsError]) -> None:
+        """Handle each shard leader's error with a restore, a health check or a log message."""
+        for shard, error in errors.items():
+            match error:
+                case StaleTermError() | NonFiniteWeightsError():
+                    raise error
+                case BlockGapError():
+                    self._job.notify(f"restoring shard {shard} from the checkpoint store: {error}")
+                    self._restore(shard)
+                case ShardUnavailableError() | NotLeadingError():
+                    self._suspect(shard)
+                case StoreError():
+                    self._store.record_failure(str(error))
+                    self._log_fault_once(shard, error)
+                case _:
+                    self._log_fault_once(shard, error)
+
+    def _log_fault_once(self, shard: int, error: PsError) -> None:
+        """Log a fault once, however many shards and checkpoints it affects."""
+        fault = error_signature(str(error))
+        if fault not in tuple(self._last_errors.values()):
+            self._job.notify(f"shard {shard} was not saved: {error}")
+        self._last_errors[shard] = fault
+
+    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> bool:
+        job = self._job
+        live, owned = job.ownership.live_workers(), job.ownership.partition_owners()
+        stored = {chain.shard: chain.positions for chain in self._store.chains}
+        moved: dict[str, int] = {}
+        for shard, head in heads.items():
+            before = stored[shard]
+            # Workers may never report a partition whose position has not moved.
+            moved |= {
+                partition: at
+                for partition, at in head.positions.items()
+                if at > moved.get(partition, 0) and at > before.get(partition, 0)
+            }
+        awaited = {
+            partition: at
+            for partition, at in moved.items()
+            # A partition's owner reads it in every pass, under a different name each time.
+            if owned.get(partition, owned.get(strip_pass_suffix(partition))) in live
+        }
+        # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
+        between_s = (
+            heartbeat_interval_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
+        )
+        if awaited and (sharing := job.ownership.taking_turns()):
+            # One worker's offsets do not show that the others have reported their batches.
+            self.state_request = request = self.state_request + 1
+            beats = job.members.last_heartbeat
+            return job.members.wait_for(
+                lambda: all(beat and beat.responded == request for beat in map(beats, sharing)),
+                _COUNTED_S + between_s,
+            )
+        if job.members.wait_for_metrics(awaited, 2 * between_s):
+            return True
+        self.state_request += 1
+        return job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)
+
+
+def _sum_row_counts(parts: list[Mapping[str, int]]) -> dict[str, int]:
+    total: dict[str, int] = {}
+    for part in parts:
+        for table, rows in part.items():
+            total[table] = total.get(table, 0) + rows
+    return total

@@ -1,0 +1,124 @@
+"""Save the final checkpoint when a job stops, and determine whether it covers the whole stream."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.base.crash_points import crash_point
+from trilith.base.errors import (
+    BlockGapError,
+    JobBusyError,
+    NotLeadingError,
+    PsError,
+    ShardUnavailableError,
+)
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
+from trilith.ps.shard.layer_sync import Layers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.cluster.coordinator.training_state import TrainingState
+
+# How long to wait for workers to pause.
+_BARRIER_S = 20.0
+# How often to retry while a shard is being replaced. After that, the shard keeps its stored state.
+_ATTEMPTS = 20
+_PAUSE_S = 0.2
+# How long a finished job waits for a replaced shard to catch up. A user who stops the job expects a quick
+# exit. A user who waits for the end of the stream does not, but cluster calls have a deadline.
+_RETRAIN_S, _RETRAIN_TO_END_S = 10.0, 300.0
+
+
+class LastCheckpoint:
+    """The final checkpoint of a job. `holds_all` is whether it covers the whole stream in every shard.
+
+    `end_workers` tells workers and replicas to exit. It is called while the workers are paused.
+    """
+
+    def __init__(
+        self,
+        job: CoordinatorContext,
+        checkpoints: Checkpoints,
+        training: TrainingState,
+        end_workers: Callable[[], None],
+    ) -> None:
+        self.holds_all = False
+        self._end_workers = end_workers
+        self._job = job
+        self._checkpoints = checkpoints
+        self._training = training
+
+    def commit(self, requested: WaitReporter, *, to_end: bool) -> None:
+        """Commit the final checkpoint, with all shards at the same stream offsets if possible.
+
+        1. If the stream has ended, record the current shard leaders.
+        2. Pause the workers, with all shards at the same offsets.
+        3. Save and commit.
+        4. If a leader was replaced since step 1, start over. The new leader may lack the last records.
+
+        to_end: Wait for the shards to reach the end of the stream.
+        Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
+        """
+        job, finished = self._job, self._training.finished_version
+        # After a reassignment, a finished job looks unfinished until its workers report again.
+        had_ended = self._training.last_finished_version == job.leaders.routing_table.version
+        retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished or had_ended else 0.0
+        by_s = job.clock.monotonic_s() + retrain_s
+        try:
+            for _ in range(_ATTEMPTS):
+                crash_point("last_checkpoint.wait")
+                if finished != job.leaders.routing_table.version:
+                    finished = self._wait_until_done(by_s, requested)
+                crash_point("last_checkpoint.pause")
+                with paused_workers(job, "stopping", _BARRIER_S, requested):
+                    crash_point("last_checkpoint.commit")
+                    if not self._try_commit(whole=True):
+                        continue
+                    crash_point("last_checkpoint.check_leaders")
+                    self.holds_all = (
+                        finished == job.leaders.routing_table.version
+                        and job.lifecycle.replaced is None
+                    )
+                    if self.holds_all or self._should_stop(by_s):
+                        self._end_workers()
+                        return
+        except JobBusyError as error:
+            job.notify(f"{error}; saving the current state")
+        self._try_commit(whole=False)
+
+    def _wait_until_done(self, by_s: float, requested: WaitReporter) -> tuple[int, int] | None:
+        while (finished := self._training.finished_version) is None and not self._should_stop(by_s):
+            requested.report_waiting("workers to train a replaced shard to the end of the stream")
+            self._job.members.wait_for_heartbeat(_PAUSE_S)
+        return finished
+
+    def _should_stop(self, by_s: float) -> bool:
+        job = self._job
+        return (
+            job.clock.monotonic_s() >= by_s
+            or job.lifecycle.stopped.is_set()
+            or self._training.failed_heartbeat is not None
+        )
+
+    def _try_commit(self, *, whole: bool) -> bool:
+        """Commit a checkpoint. Return False if `whole` requires all shards and one is unavailable."""
+        job, checkpoints = self._job, self._checkpoints
+        try:
+            if job.plan.store is None:
+                checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
+            elif checkpoints.commit(whole=whole, is_served=whole) is None:
+                checkpoints.commit_latest_metrics()
+        except (ShardUnavailableError, NotLeadingError, BlockGapError):
+            if not whole:
+                raise
+            job.lifecycle.woken.set()
+            job.lifecycle.stopped.wait(_PAUSE_S)
+            return False
+        except PsError as error:
+            if not job.lifecycle.stop_if_replaced(error):
+                raise
+        return True

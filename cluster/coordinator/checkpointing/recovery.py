@@ -1,0 +1,203 @@
+"""Choose the checkpoint from which a job resumes, and decide whether running shards must reload it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Generic
+
+from trilith.base.units import RoutineMessage
+from trilith.job.changes.review import Review, Use, review_change
+from trilith.job.model_spec import TrainedModel
+from trilith.job.plan import AnyConfig
+from trilith.ps.features import describe_changes
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_before_change
+from trilith.ps.store.names import GUARD
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.resume import Restorer, ResumeSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.engine.warm_start import WarmStart
+    from trilith.job.plan import Plan
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.manifest import Manifest, ShardChain
+
+
+_BY_PLACE = (
+    "this store has no feature names yet, so features are matched by their order in the job file, "
+    "which must be unchanged; the names are stored from now on"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The checkpoint from which a job resumes. `manifest` is None for a new model.
+
+    chains: Each shard's checkpoint files. newest: The highest model version ever used.
+    is_new: The checkpoint is not the store's newest, so it is committed at once and shards must be restored.
+    messages: The notes and warnings about a change of the model.
+    """
+
+    specs: tuple[ShardSpec, ...]
+    chains: Sequence[ShardChain] = ()
+    manifest: Manifest | None = None
+    newest: int = 0
+    is_new: bool = False
+    messages: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class FittedPlan(Generic[AnyConfig]):
+    """A job configuration adapted to a checkpoint, with messages about changed features and any warm start."""
+
+    plan: AnyConfig
+    changes: tuple[str, ...] = ()
+    start: WarmStart | None = None
+    rows: Mapping[str, int] | None = None  # of each table in the checkpoint
+
+
+def adapt_plan_to_checkpoint(
+    plan: AnyConfig, catalog: CheckpointCatalog, wanted: ResumeSpec
+) -> FittedPlan[AnyConfig]:
+    """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
+
+    Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
+    """
+    inventory = catalog.take_inventory()
+    stored = inventory.newest_intact(()) or inventory.newest_manifest
+    if stored is None:
+        if plan.init_from is None:
+            return FittedPlan(plan)
+        from trilith.engine.warm_start import plan_warm_start
+
+        fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
+        return FittedPlan(fitted, start.reported, start)
+    if wanted.epoch is not None:
+        stored = catalog.read_epoch(wanted.epoch)
+    fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))
+    notes, shards = list[str](), len(stored.shards)
+    if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
+        # Rows at different stream offsets cannot share a shard.
+        notes.append(
+            f"checkpoint {stored.at.epoch} has {shards} shards at different stream offsets, so the job "
+            f"starts with {shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
+        )
+        fitted = replace(fitted, shards=fitted.shard_specs(shards))
+    before, now = stored.description.features, fitted.shards[0].features
+    listed = plan.shards[0].features
+    if now is None or listed is None:
+        return FittedPlan(fitted, tuple(notes))
+    if before is None:
+        return FittedPlan(fitted, (*notes, _BY_PLACE), rows=stored.rows)
+    in_file = [feature.name for feature in listed]
+    changes = (*notes, *describe_changes(before, now, in_file, wanted.reset))
+    return FittedPlan(fitted, changes, rows=stored.rows)
+
+
+def check_plan(
+    plan: AnyConfig, wanted: ResumeSpec, notify: Callable[[str], None] = lambda _: None
+) -> FittedPlan[AnyConfig]:
+    """Check that a job is compatible with its checkpoint store, without locking the store.
+
+    Weights are read only if the model has changed. `notify` then receives progress messages.
+    Raises IncompatibleModelError, SpecError, and the errors of adapt_plan_to_checkpoint().
+    """
+    fitted = FittedPlan(plan)
+    if plan.store is not None:
+        location = open_location(plan.store.url)
+        catalog = CheckpointCatalog(location)
+        fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+        messages = [*fitted.changes]
+        memory_bytes = plan.store.compact_after.memory_bytes
+        restorer = Restorer(location, catalog, messages.append, memory_bytes)
+
+        if manifest := restorer.check(fitted.plan.shards, wanted):
+            use = Use.of_training(wanted)
+            review = review_change(
+                fitted.plan, location, manifest, use, reset=wanted.reset, notify=notify
+            )
+            messages += review.messages
+        fitted = replace(fitted, changes=tuple(messages))
+
+    if make_recommender := fitted.plan.parts().make_recommender:
+        make_recommender()  # checks a module's towers
+    return fitted
+
+
+def plan_recovery(
+    plan: Plan,
+    store: CheckpointStore,
+    wanted: ResumeSpec,
+    *,
+    clock: Clock,
+    successor: bool,
+    start: WarmStart | None = None,
+    damaged: set[str] | None = None,
+    notify: Callable[[str], None] = lambda _: None,
+) -> Recovery:
+    """Choose the checkpoint to resume from, or write `start` as the first checkpoint of a warm-started job.
+
+    A replacement coordinator (`successor`) ignores `wanted`, and uses the newest checkpoint and its shard
+    count. Checkpoints that need a `damaged` file are skipped. Raises IncompatibleModelError,
+    NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError.
+    """
+    specs = plan.shards
+    if start is not None:
+        store.make_restorer().check(specs, wanted)
+        begun = store.write_warm_start(start)
+        return Recovery(specs, begun.shards, begun, begun.at.epoch, is_new=True)
+    with store.open_catalog() as catalog:
+        stored = catalog.take_inventory().newest_manifest
+    if successor:
+        wanted = ResumeSpec(accepts_change=wanted.accepts_change)
+        if stored is not None:
+            specs = plan.shard_specs(len(stored.shards))
+
+    review = Review()
+
+    def review_checkpoint(manifest: Manifest) -> None:
+        nonlocal review
+        use = Use.of_training(wanted)
+        review = review_change(
+            plan, store.location, manifest, use, reset=wanted.reset, notify=notify
+        )
+
+    chosen = store.make_restorer().choose_checkpoint(
+        specs, wanted, damaged or set(), store.generation, review=review_checkpoint
+    )
+    if chosen.manifest is None:
+        return Recovery(tuple(specs), chosen.chains, newest=chosen.newest)
+
+    messages = [*review.messages]
+    if review.is_changed:
+        messages.append(_keep_previous_model(store, chosen.manifest, clock))
+    if review.outdates_metrics:
+        messages.append("reset on resume: the metrics, which described the previous model")
+    if review.has_other_labels:
+        store.location.delete([GUARD])
+    if review.has_other_labels and plan.guard is not None:
+        messages.append("guard: starting with a new baseline, because the labels have changed")
+
+    is_older = bool(damaged) or wanted.epoch is not None
+    return Recovery(
+        tuple(specs),
+        chosen.chains,
+        review.apply_to(chosen.manifest, plan),
+        chosen.newest,
+        is_new=is_older or chosen.is_rewritten or review.is_changed,
+        messages=tuple(messages),
+    )
+
+
+def _keep_previous_model(store: CheckpointStore, manifest: Manifest, clock: Clock) -> str:
+    """Protect the checkpoint from before a change, and return a message about it."""
+    with store.open_catalog() as catalog:
+        name = keep_model_before_change(catalog, manifest.at, now_us=clock.now_us())
+    return RoutineMessage(
+        f"snapshot {name} keeps the previous model for {KEPT_DAYS} days; to return to it, run the "
+        f"previous job file and code with --from {manifest.at.epoch}"
+    )

@@ -1,0 +1,4 @@
+"""Delete IDs from a running job.
+
+Interface: `deletion_requests` checks a request, and `forgetting` carries it out.
+"""

@@ -1,0 +1,87 @@
+"""Delete IDs from a running job, and purge their rows from its shards (docs/design/state.md#deletions)."""
+
+from __future__ import annotations
+
+from operator import methodcaller
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import JobBusyError
+from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
+from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
+from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
+from trilith.ps.deletions import is_among
+from trilith.ps.shard.layer_sync import Layers
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, U64
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.context import CoordinatorContext
+
+_PAUSE_WORKERS_S = 30.0
+_POLL_S = 0.05
+
+
+def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bool:
+    """Save a deletion. Return whether the shards and reachable replicas have completed it within `wait_s`."""
+    job.deletions.change(lambda deletions: deletions.with_ids(ids))
+    version, by_s = job.deletions.current.version, job.clock.monotonic_s() + wait_s
+    job.fleet.request_heartbeat()
+
+    def is_incomplete() -> bool:
+        pending, beats = (
+            job.deletions.current.pending,
+            job.members.replica_heartbeats(HEARD_WITHIN_S),
+        )
+        is_pending = any(is_among(ids[name], pending[name]).any() for name in pending.keys() & ids)
+        return is_pending or any(beat.deletions_version < version for beat in beats)
+
+    while is_incomplete():
+        if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.wait(_POLL_S):
+            return False
+    return True
+
+
+def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) -> None:
+    """Remove the rows of the pending IDs. After an error or a change of leaders, they stay pending.
+
+    1. Remove the IDs' own rows, except their histories. The other steps wait until the job `may_save` checkpoints.
+    2. Pause the workers once, after which none has a record of these IDs in flight.
+    3. Remove the IDs' pairs with items, and then their histories. Commit a checkpoint after each.
+    4. Rewrite the store's recent examples without the IDs, and save the last checkpoint's epoch with the IDs.
+
+    Blocking checkpoints keeps a step apart from rollbacks and resharding.
+    """
+    pending, leaders = job.deletions.current.pending, job.leaders.routing_table.version
+    with checkpoints.block_checkpoints():
+        call_all_leaders(job, "forget", job.deletions.send_to)  # 1
+    if not may_save:
+        return
+    with paused_workers(job, "forget", _PAUSE_WORKERS_S):  # 2
+        pass
+    items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
+    tables = [table.name for table in job.layout.specs[0].tables]
+    users = deleted_fids(job.plan.examples.features, pending)
+
+    def read(table: str, fids: U64) -> list[F32]:
+        return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
+
+    for names, chunks in purge_steps(users, items, tables, read):
+        for keys in chunks:
+            with checkpoints.block_checkpoints():  # 3
+                call_all_leaders(job, "forget", methodcaller("remove", job.term, names, keys))
+        with checkpoints.block_checkpoints():
+            if job.lifecycle.stopped.is_set():
+                raise JobBusyError("forget: the job has stopped")
+            epoch = (
+                checkpoints.commit_all().at.epoch
+                if job.plan.store
+                else checkpoints.seal(layers=Layers.SAVED)
+            )
+            if job.leaders.routing_table.version != leaders:
+                return
+            if names == USER_TABLES:  # 4
+                job.sample.save()
+                job.deletions.change(methodcaller("with_ids", pending, epoch))

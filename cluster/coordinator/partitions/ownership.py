@@ -1,0 +1,436 @@
+"""Assign the stream's partitions to workers, with fencing tokens that lock out previous owners."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError, SpecError
+from trilith.base.units import RoutineMessage
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
+from trilith.cluster.coordinator.partitions.parallelism import Parallelism, WorkerLimit
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.ordering.passes import (
+    pass_number,
+    positions_in_all_passes,
+    strip_pass_suffix,
+)
+from trilith.ingest.sources.staged import StagedSource
+from trilith.ps.store.names import retired_offset_files
+from trilith.ps.store.records.partition_names import read_partition_names
+from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.stream import current_stream_stage, parse_stage_partition
+from trilith.worker.metrics.progressive import state_kept_after_reset
+from trilith.worker.reporting.heartbeat import Assignment
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.cluster.coordinator.fleet import Fleet
+    from trilith.cluster.coordinator.partitions.sharing import Sharing
+    from trilith.cluster.coordinator.state.members import Members
+    from trilith.cluster.coordinator.state.store import JobStore
+    from trilith.ingest.stream.source import Source
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Skips
+    from trilith.ps.stream import Positions, Stage
+    from trilith.worker.accounting.state import WorkerState
+
+# A worker that sends no heartbeat for this long loses its partitions.
+SILENT_S = 10.0
+# The timeout is also at least this many heartbeat intervals, so that a worker survives two lost heartbeats in a row.
+_SILENT_BEATS = 5
+# Workers start one after another, so wait this long for enough of them before the first assignment.
+_SETTLE_S = 3.0
+# How often to list the partitions, which may be slow. A live source is listed more often, to find new partitions soon.
+_POLL_S, _LIVE_POLL_S = 10.0, 1.0
+_SHUFFLED = (
+    "records with equal event times or none are shuffled; to train in file order, set "
+    "source.shuffle: false"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Owner:
+    """An assignment and the process that received it. A restarted worker does not inherit it."""
+
+    process: str
+    assignment: Assignment
+
+
+class Partitions:
+    """The partitions of a job's data source. `notify` receives messages about the source's files.
+
+    stage: "history" or "live" if the source has these two stages, else None.
+    is_live: Whether new partitions may appear.
+    uneven: Partitions in which some shards are behind others. Even if the source has deleted such a partition, a
+        worker gets it, in order to count the records that those shards missed.
+    drifting: Columns whose values change from the first records to the last. Shuffling hides that change from training.
+    """
+
+    def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
+        self.source = source
+        self._notify = notify
+        self.staged = source if isinstance(source, StagedSource) else None
+        self.stage: Stage | None = None if self.staged is None else "history"
+        self.uneven: frozenset[str] = frozenset()
+        self.is_live = source.is_live
+        self._has_reported_shuffle = False
+        self.drifting: Sequence[str] = ()
+        self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
+
+    def names(self, known: Collection[str]) -> Sequence[str]:
+        """Return the names of the partitions to train on now. `known` lists the names already in use."""
+        found = self.names_in_stage(self.stage, known)
+        if not self._has_reported_shuffle and any(FilePart.from_name(name).order for name in found):
+            self._has_reported_shuffle = True
+            self._notify(RoutineMessage(_SHUFFLED))
+            self.drifting = self.source.drifting_columns()
+        gone = sorted(self.uneven.difference(found))
+        return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
+
+    def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
+        """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
+        for note in self.source.match_partitions(known):
+            self._notify(note)
+        if self.staged is not None and stage is not None:
+            return self.staged.stage_source(stage).partitions()
+        return self.source.partitions()
+
+    def check_history_not_empty(self) -> None:
+        """Raise SourceError if the job is in its history stage and the history is empty."""
+        if self.staged is None or self.stage != "history":
+            return
+        if not self.staged.stage_source("history").partitions():
+            raise SourceError(
+                "history",
+                0,
+                "the historical data has no records; check stages.history in the job file",
+            )
+
+    def restore_starts(self, location: Location) -> None:
+        """Make a Kafka source use the same first offset for each partition as the job's earlier runs did.
+
+        These offsets are part of the partition names that the store keeps. Raises StoreUnavailableError.
+        """
+        try:
+            if self.source.needs_saved_names:
+                self.source.keep_starts(read_partition_names(location))
+        except FileMissingError:
+            pass  # no names were saved: an earlier release wrote the store, or the job has not read yet
+        except (CorruptFileError, ForeignFileError) as error:
+            self._notify(f"{error}; partitions that were never trained on start as in a new job")
+
+    def resume_at(self, positions: Positions, event_ts_us: int, passes: int) -> None:
+        """Resume reading at a checkpoint's stream offsets. `event_ts_us` is the last event time trained on.
+
+        Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
+        """
+        self.source.resume(positions_in_all_passes(positions, passes), event_ts_us)
+        stages = {
+            None if found is None else found[0] for found in map(parse_stage_partition, positions)
+        }
+        if not stages:
+            self.stage = None if self.staged is None else "history"
+            return
+        if (None in stages) == (self.staged is not None):
+            how = (
+                "without stages, but the job has them"
+                if None in stages
+                else "in stages, but the job has none"
+            )
+            raise SpecError(
+                f"the stored model was trained {how}, so records would be trained on twice. Undo that "
+                "change, or give the job a new store and use init_from to start from this model"
+            )
+        if None not in stages:
+            self.stage = "live" if "live" in stages else "history"
+            self.source.match_partitions(list(positions))
+
+    def retain_from(self, job: str, positions: Positions, passes: int) -> None:
+        """Tell a source with a retention policy not to delete records at or after these offsets."""
+        if self.source.has_retention:
+            # With several passes, keep all records, because the next pass reads from offset 0. A job with a history
+            # and a live stage is exempt, because it reads its live stream only once.
+            at = positions if passes == 1 or self.staged is not None else {}
+            self.source.retain_from(
+                job, {partition: at.get(partition, 0) for partition in self.source.partitions()}
+            )
+
+
+class PartitionOwnership:
+    """The assignment of stream partitions to live workers. Any thread may read it.
+
+    store: Issues the fencing tokens.
+    is_fit: Returns whether a worker may get partitions.
+    active: The number of workers that own partitions, with the reason why the others are idle.
+    returned: Input files that were deleted and have reappeared. After the deletion, their offsets moved from the shards
+        to the store. No worker may read these files until the shards have the offsets again.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        members: Members,
+        partitions: Partitions,
+        store: JobStore,
+        clock: Clock,
+        is_fit: Callable[[int], bool],
+        parallelism: Parallelism,
+        sharing: Sharing,
+    ) -> None:
+        self._parallelism, self._sharing = parallelism, sharing
+        self._fleet = fleet
+        self._members = members
+        self._partitions = partitions
+        self._store = store
+        self._clock = clock
+        self._is_fit = is_fit
+        # Acquire these locks in this order. Listing partitions may be slow.
+        self._listing_lock, self._lock = threading.Lock(), threading.Lock()
+        self._owners: dict[int, _Owner] = {}
+        self._known_partitions: tuple[str, ...] = ()
+        self._saved_names: tuple[str, ...] = ()
+        self._in_use: frozenset[str] = frozenset()
+        self._polled_s: float | None = None
+        self._began_s = clock.monotonic_s()
+        self._retired_files: list[str] = []
+        self._retired: set[str] = set()
+        self._retired_offsets: Positions = {}
+        self.returned: set[str] = set()
+        self.skips: Skips = {}
+        self.active = WorkerLimit(0)
+        self.is_stopping = False
+
+    def assignment_for(self, worker: int, process: str) -> Assignment | None:
+        """Return the assignment of a worker process, or None."""
+        owner = self._owners.get(worker)
+        return owner.assignment if owner is not None and owner.process == process else None
+
+    def record_positions(self, positions: Positions) -> None:
+        """Record the partition names that have offsets. The source must reuse these names, or the offsets are lost."""
+        if not self._in_use.issuperset(positions):
+            self._in_use |= {name for name in positions if pass_number(name) == 0}
+
+    def record_offset_mismatch(self, uneven: frozenset[str]) -> None:
+        """Record the partitions in which the shard leaders' offsets differ now. See Partitions.uneven."""
+        self._partitions.uneven = uneven
+        if not uneven.issubset(self._known_partitions):
+            self._polled_s = None
+
+    def partition_owners(self) -> dict[str, int]:
+        """Return the worker that owns each partition, or one of those that take turns at it."""
+        owners = self._owners
+        return {p: w for w, owner in owners.items() for p in owner.assignment.partitions}
+
+    def taking_turns(self) -> list[int]:
+        """Return the workers that take turns at the same partitions, if any do."""
+        return sorted(w for w, owner in self._owners.items() if owner.assignment.members > 1)
+
+    @property
+    def is_in_history(self) -> bool:
+        return self._partitions.stage == "history"
+
+    @property
+    def is_source_empty(self) -> bool:
+        """Whether the source has no partitions and never will, as with an empty file."""
+        return (
+            self._polled_s is not None
+            and not self._known_partitions
+            and not self._partitions.is_live
+        )
+
+    def live_workers(self) -> dict[int, str]:
+        """Return the process ID of each worker that is up, has reported recently, and runs the job's code."""
+        silent_s = max(SILENT_S, _SILENT_BEATS * heartbeat_interval_s(self._fleet.workers))
+        return {
+            worker: report.process
+            for worker, report in sorted(self._members.recent_heartbeats(silent_s).items())
+            if report.process == self._fleet.worker_process(worker) and self._is_fit(worker)
+        }
+
+    def rebalance(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> list[int]:
+        """Reassign partitions if necessary, and return the workers whose assignment changed.
+
+        must_wait: Called with the source's current partitions. If it returns True, nothing is reassigned this time.
+        Nothing changes if this raises FencedError or StoreUnavailableError.
+        """
+        waited_s = self._clock.monotonic_s() - self._began_s
+        is_live = self._partitions.is_live and not self.is_in_history
+        self._parallelism.observe(*self._members.progress(), waited_s if is_live else None)
+        if self._fleet.workers > 1 and self._parallelism.needs_rate:
+            self._parallelism.estimate_rate(self._members.merged_state())
+        limit = self._parallelism.worker_limit(self._fleet.workers)
+        if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
+            return []
+        self._load_retired_offsets()
+        self._poll_partitions()
+        names = self._known_partitions
+        if names != self._saved_names and self._partitions.source.needs_saved_names:
+            self._store.save_partition_names(names)
+            self._saved_names = names
+        limit, takes_turns = self._sharing.choose(names, self._parallelism, self._fleet.workers)
+        self.returned = self._retired.intersection(self._known_partitions)
+        if must_wait(set(self._known_partitions)):
+            return []
+        with self._lock:
+            if retired_offset_files(self._saved_positions()) != self._retired_files:
+                return []  # a rollback has just made the result of _load_retired_offsets() outdated
+            if self._known_partitions != names:
+                return []  # `names` is outdated, as after a switch between the history and live stages
+            live = self.live_workers()
+            changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
+        if not self.is_stopping:  # workers exit when the job stops, so do not report them as down
+            is_short = len(live) < limit.workers
+            self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
+        return changed
+
+    def revoke(
+        self,
+        skips: Skips,
+        state: WorkerState | None,
+        *,
+        stage: Stage | None = None,
+        uneven: frozenset[str] = frozenset(),
+    ) -> None:
+        """Take all partitions from the workers. The next rebalance() reassigns them with a new fencing token.
+
+        skips: The offset ranges to skip from now on.
+        state: Replaces the workers' accumulated metrics.
+        stage: The stage (history or live) to continue with, or None to keep the current stage.
+        uneven: The partitions in which the shards are now at different offsets.
+        Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
+        """
+        is_other = stage is not None and self._partitions.stage not in (None, stage)
+        with self._listing_lock if is_other else nullcontext(), self._lock:
+            if is_other:
+                self._known_partitions = tuple(
+                    sorted(self._partitions.names_in_stage(stage, self._in_use))
+                )
+                self._polled_s = self._clock.monotonic_s()
+            self.skips = dict(skips)
+            self._members.reset(state, self._store.generation + 1)
+            self._owners = {}
+            if is_other:
+                # Set the stage last. Otherwise another thread could see the new stage with the old stage's finished
+                # workers, and conclude that the new stage is finished.
+                self._partitions.stage, self._partitions.uneven = stage, frozenset()
+            if uneven:
+                self._partitions.uneven = uneven
+                self._known_partitions = tuple(sorted(uneven.union(self._known_partitions)))
+
+    def _saved_positions(self) -> Positions:
+        return {} if (newest := self._store.newest) is None else newest.positions
+
+    def _load_retired_offsets(self) -> None:
+        saved = self._saved_positions()
+        if (files := retired_offset_files(saved)) != self._retired_files:
+            positions = load_retired_offsets(
+                self._store.require_store("reading offsets").location, saved
+            )
+            self.record_positions(positions)
+            self._retired_offsets = {
+                partition: at for partition, at in positions.items() if partition not in saved
+            }
+            self._retired = set(map(strip_pass_suffix, self._retired_offsets))
+            self._retired_files, self._polled_s = files, None
+
+    def _poll_partitions(self) -> None:
+        with self._listing_lock:
+            now_s, polled_s = self._clock.monotonic_s(), self._polled_s
+            if polled_s is None or now_s - polled_s >= self._partitions.poll_s:
+                self._known_partitions = tuple(
+                    sorted(self._partitions.names(self._in_use | set(self._known_partitions)))
+                )
+                self._polled_s = now_s
+
+    def _build_assignment(
+        self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
+    ) -> Assignment:
+        total = len(self._known_partitions) - len(self.returned)
+        # A worker adds to the metrics in `state` only if it had no assignment and now gets all partitions. Otherwise it
+        # counts from zero, because `state` may lack counts that the partitions' earlier owners have yet to report.
+        continues = is_fresh and len(own) == total
+        if state is not None and not continues:
+            # Send only the state that the worker still needs, such as the popularity baseline's click counts.
+            state = replace(state, metrics=state_kept_after_reset(state.metrics))
+        retired = self._retired_offsets if own else {}
+        return Assignment(generation, own, self.skips, state, continues, total, retired)
+
+    def _rebalance_partitions(
+        self, live: dict[int, str], limit: int, *, takes_turns: bool
+    ) -> list[int]:
+        before = {
+            worker: owner.assignment.partitions
+            for worker, owner in self._owners.items()
+            if live.get(worker) == owner.process
+        }
+        active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
+        ready = set(self._known_partitions) - self.returned
+        rotation = sorted(active) if takes_turns and ready and len(active) > 1 else []
+        wanted = dict.fromkeys(live, ()) | (
+            dict.fromkeys(rotation, tuple(sorted(ready)))
+            or assign_partitions(ready, active, before)
+        )
+        # Workers that take turns share one fencing token. If one joins or leaves, all of them need a new assignment.
+        earlier = self.taking_turns()
+        regrouped = {*earlier, *rotation} if rotation != earlier or earlier - before.keys() else ()
+        changed = sorted(
+            worker
+            for worker, own in wanted.items()
+            # The last condition finds a worker that owned all partitions until new ones appeared. It needs a new
+            # assignment, which tells it to keep in step with the other workers.
+            if before.get(worker) != own
+            or worker in regrouped
+            or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(ready)
+        )
+        if not changed and self._owners.keys() <= wanted.keys():
+            return []
+        kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
+        if changed:
+            generation, state = self._store.next_generation(), self._members.merged_state()
+            for worker in changed:
+                given = self._build_assignment(
+                    generation,
+                    wanted[worker],
+                    state,
+                    is_fresh=worker not in before and not regrouped,
+                )
+                if worker in rotation:
+                    given = replace(given, member=rotation.index(worker), members=len(rotation))
+                kept[worker] = _Owner(live[worker], given)
+        self._owners = kept
+        return changed
+
+
+def assign_partitions(
+    partitions: Collection[str], workers: Collection[int], before: Mapping[int, Sequence[str]]
+) -> dict[int, tuple[str, ...]]:
+    """Distribute partitions evenly and deterministically over workers. Return each worker's partitions, sorted.
+
+    Moves as few partitions as possible from the assignment `before`.
+    """
+    if not workers:
+        return {}
+    known, taken = set(partitions), set[str]()
+    kept: dict[int, list[str]] = {}
+    for worker in sorted(workers):
+        own = sorted((set(before.get(worker, ())) & known) - taken)
+        taken.update(own)
+        kept[worker] = own
+    least, more = divmod(len(known), len(kept))
+    # The workers that already have the most partitions get the remainder.
+    ranked = sorted(kept, key=lambda worker: (-len(kept[worker]), worker))
+    quota = {worker: least + (rank < more) for rank, worker in enumerate(ranked)}
+    for worker, own in kept.items():
+        del own[quota[worker] :]
+    given = {partition for own in kept.values() for partition in own}
+    homeless = sorted(known - given, reverse=True)
+    for worker in sorted(kept):
+        while len(kept[worker]) < quota[worker]:
+            kept[worker].append(homeless.pop())
+    return {worker: tuple(sorted(own)) for worker, own in kept.items()}

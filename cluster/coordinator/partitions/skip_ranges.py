@@ -1,0 +1,174 @@
+"""Validate the stream ranges that a job skips after a rollback."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import SpecError
+from trilith.base.formatting import format_timestamp, summarize_reasons
+from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.ordering.passes import (
+    SourcePass,
+    skipped_ranges_in_pass,
+    strip_pass_suffix,
+)
+from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.ps.store.names import retired_offset_files
+from trilith.ps.store.records.retired import expand_retired_offsets, load_retired_offsets
+from trilith.ps.stream import EVENT_TIME, display_name, display_names
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.job.plan import Plan
+    from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.ps.stream import Positions
+
+_NAMES_SHOWN = 10
+
+
+def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
+    """Return the ranges to skip after a rollback: those stored in `target`, plus `skips`.
+
+    Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
+    """
+    if EVENT_TIME in skips and isinstance(plan.examples.event_time, OffsetClock):
+        raise SpecError(
+            "cannot skip a range of event times, because the job has no event_time column; give offsets "
+            "with --skip"
+        )
+    passes = plan.train.passes
+    known = [
+        *plan.source.partitions(),
+        *(p for number in range(1, passes) for p in SourcePass(plan.source, number).partitions()),
+    ]
+    target = replace(target, positions=load_retired_offsets(store.location, target.positions))
+    # The guard also skips records of files that have been deleted since.
+    read = (
+        load_retired_offsets(store.location, store.require_checkpoint().positions) if skips else {}
+    )
+    skips = union_ranges(
+        *(
+            {name if name in read or name == EVENT_TIME else _find_partition(name, known): ranges}
+            for name, ranges in skips.items()
+        )
+    )
+    learned = _trained_ranges(target, skips, passes)
+    if learned:
+        before = _last_epoch_before_skips(store, skips, passes)
+        parts = summarize_reasons(_describe_ranges(target, name, learned) for name in learned)
+        advice = (
+            "no retained checkpoint precedes those records"
+            if before is None
+            else f"roll back to checkpoint {before}, the newest that precedes those records"
+        )
+        raise SpecError(
+            f"checkpoint {target.at.epoch} has already trained on records that you want to skip, so "
+            f"they would stay in the model: {parts}; {advice}"
+        )
+    return union_ranges(target.skips, skips)
+
+
+def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
+    """Return the ranges to skip after a rollback to `good` that drops all records up to `present`.
+
+    They start at the shard that is furthest, and include the ranges that `present` skips beyond that. Raises
+    SpecError if `good` has trained on one of those ranges, because that would undo an operator's rollback.
+    """
+    good = replace(good, positions=load_retired_offsets(store.location, good.positions))
+    if _trained_ranges(good, present.skips, passes=1):
+        raise SpecError(
+            f"not rolling back to checkpoint {good.at.epoch}, which has trained on records that an "
+            "operator's rollback removed; check the model, and then run ps-admin resume publishing"
+        )
+    ends = load_retired_offsets(store.location, present.positions)
+    read = union_ranges({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
+    names = [name for name in read if name in ends or name == EVENT_TIME]
+    return subtract_ranges(
+        {name: read[name] for name in names},
+        {name: ((0, _max_position(good, name)),) for name in names},
+    )
+
+
+def _find_partition(name: str, known: Sequence[str]) -> str:
+    """Resolve a partition or file name to a partition. Raises SpecError."""
+    if name in known:
+        return name
+    of_file = [
+        partition
+        for partition, title in display_names(known).items()
+        if name in (title, display_name(partition))
+    ]
+    if len(of_file) == 1 and FilePart.from_name(strip_pass_suffix(of_file[0])).order is not None:
+        raise SpecError(
+            f"cannot skip records by their numbers in {name}, because it is shuffled; to skip positions "
+            f"of the shuffled order, name the partition {of_file[0]}"
+        )
+    if len(of_file) == 1:
+        return of_file[0]
+    raise SpecError(
+        f"cannot skip records: the stream has {'several partitions' if of_file else 'no partition'} "
+        f"{name!r}; choose from {_format_names(of_file or known)}"
+    )
+
+
+def _trained_ranges(manifest: Manifest, skips: Skips, passes: int) -> Skips:
+    """Return the parts of these ranges that any shard of the checkpoint trained on, in any pass."""
+    behind = {
+        partition: tuple(
+            (begin, min(end, _max_position(manifest, partition))) for begin, end in ranges
+        )
+        for partition, ranges in _skips_in_all_passes(skips, passes).items()
+    }
+    return subtract_ranges(behind, _skips_in_all_passes(manifest.skips, passes))
+
+
+def _last_epoch_before_skips(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
+    """Return the number of the newest checkpoint that trained on no record in `skips`, or None."""
+    with store.open_catalog() as catalog:
+        manifests = catalog.take_inventory().oldest_first()
+
+    @cache
+    def read_retired_offsets(file: str) -> Positions:
+        return load_retired_offsets(store.location, {file: 0})
+
+    for manifest in reversed(manifests):
+        positions = manifest.positions
+        for file in retired_offset_files(positions):
+            positions = expand_retired_offsets(positions, read_retired_offsets(file))
+        if not _trained_ranges(replace(manifest, positions=positions), skips, passes):
+            return manifest.at.epoch
+    return None
+
+
+def _max_position(manifest: Manifest, partition: str) -> int:
+    if partition == EVENT_TIME:
+        return manifest.event_ts_us + 1
+    return max(
+        manifest.positions.get(partition, 0),
+        *(chain.positions.get(partition, 0) for chain in manifest.shards),
+    )
+
+
+def _skips_in_all_passes(skips: Skips, passes: int) -> Skips:
+    return union_ranges(*(skipped_ranges_in_pass(skips, number) for number in range(passes)))
+
+
+def _describe_ranges(manifest: Manifest, partition: str, learned: Skips) -> str:
+    if partition == EVENT_TIME:
+        return f"it has reached the event time {format_timestamp(manifest.event_ts_us)} UTC"
+    ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in learned[partition])
+    return (
+        f"{ranges} of {display_name(partition)}, where the checkpoint is at "
+        f"{_max_position(manifest, partition):,}"
+    )
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = len(names) - _NAMES_SHOWN
+    shown = ", ".join(names[:_NAMES_SHOWN])
+    return f"{shown} and {more} more" if more > 0 else shown

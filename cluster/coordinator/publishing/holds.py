@@ -1,0 +1,315 @@
+"""Pause training, pause or hold publishing, and keep that state in the store (docs/design/replicas.md#guard)."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import NoCheckpointError, PsError, StoreUnavailableError
+from trilith.cluster.coordinator.context import Hold
+from trilith.ps.store.catalog import CheckpointCatalog, summarize_checkpoints
+from trilith.ps.store.inventory import age_sort_key
+from trilith.ps.store.lifecycle.snapshots import create_snapshot, delete_snapshot
+from trilith.ps.store.names import serving_snapshot_name
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.serving_record import HeldModels
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.ps.block.block import Cursor
+    from trilith.serving.server.served_models import FollowedModel
+
+# How long a caller waits for a change to be saved. Saving then continues in the background.
+_WAIT_S = 5.0
+# Retries back off, because each one lists the stores, and another job's store may be read-only.
+_FIRST_RETRY_S, _LAST_RETRY_S = 1.0, 60.0
+# A checkpoint that starts later than this after a pause would hold updates that the pause must keep out.
+_PROMPT_S = 1.0
+
+
+class HoldManager:
+    """The only writer of `job.publishing`, and the owner of an operator's pause of training. Thread-safe.
+
+    A change takes effect at once, even if the store fails, and is saved as soon as possible. Until publishing
+    resumes, the checkpoint of a model is only ever replaced by an older one.
+    """
+
+    def __init__(
+        self, job: CoordinatorContext, models: ServedModelSet, checkpoints: Checkpoints
+    ) -> None:
+        self._job = job
+        self._models = models
+        self._checkpoints = checkpoints
+        self._lock, self._save_lock = threading.Lock(), threading.Lock()
+        self._changes = 0
+        self.is_training_paused = False
+        # The stores of other jobs that may have a snapshot of this job.
+        self._stores: set[str] = set()
+        self._reported: set[str] = set()
+
+    @property
+    def _store(self) -> CheckpointStore:
+        return self._job.store.require_store("holding publishing")
+
+    def restore(self, *, is_successor: bool) -> None:
+        """Restore the saved state, before any worker or replica reports. Raises StoreUnavailableError."""
+        job, state, record = self._job, self._job.publishing, self._models.load()
+        held = record.held
+        if record.is_training_paused:
+            self._update_training(is_paused=True)
+            first = "" if job.plan.admin else "restart the job with an admin section, and "
+            job.notify(
+                f"training is still paused; to continue, {first}run ps-admin resume training"
+            )
+        if job.plan.store is not None:  # a failing store can delay the snapshot
+            self._store.maintenance.protect_from_pruning(lambda: [state.checkpoint])
+        if held is None:
+            return
+        at, newest = held.checkpoint, job.store.newest
+        if at is None and held.is_paused and not is_successor:
+            # The job died before it could choose a checkpoint for the pause.
+            at = newest.at if newest is not None and newest.includes_all_shards else None
+        at = at if at and self._is_servable(at) else None
+        state.is_paused = held.is_paused and (is_successor or at is not None)
+        if held.reasons and job.plan.guard and job.plan.serve.replicas:
+            state.hold = Hold(held.reasons, held.since_us)
+        if not state.is_enabled:
+            state.since_us, state.pinned, state.others = held.since_us, at, held.others
+        if state.is_paused:
+            job.notify("publishing is still paused; to continue, run ps-admin resume publishing")
+        elif held.is_paused:
+            job.notify("publishing is no longer paused: this model has no checkpoint of the pause")
+
+    def pause(self) -> None:
+        """Stop publishing, and make replicas serve a checkpoint of the present or the guard's checkpoint."""
+        job = self._job
+        if self._update_publishing(is_paused=True):
+            pin = partial(self._pin_current_model, job.publishing.since_us, job.clock.monotonic_s())
+            self.save(wait_s=0.0)  # the checkpoint may take long
+            self.save(pin)
+        else:
+            self.save()
+
+    def resume(self) -> None:
+        """End the operator's pause. A hold of the guard remains."""
+        self._update_publishing(is_paused=False)
+        self.save()
+
+    def set_training_paused(self, *, is_paused: bool) -> None:
+        """Pause training after the batches in flight, or resume it."""
+        self._update_training(is_paused=is_paused)
+        self._job.fleet.request_heartbeat()
+        self.save()
+
+    def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
+        """Begin, change or end the guard's hold. Until the coordinator starts, `saves` must be False."""
+        self._update_publishing(is_paused=None, hold=hold)
+        if saves:
+            self.save()
+
+    def save(self, first: Callable[[], None] = lambda: None, wait_s: float = _WAIT_S) -> None:
+        """Call `first` and save the state in the background, and wait up to `wait_s` for the first attempt."""
+        job, tried = self._job, threading.Event()
+        if job.plan.store is None:
+            return
+
+        def run() -> None:
+            first()
+            with self._lock:
+                self._changes = number = self._changes + 1
+            delay_s = _FIRST_RETRY_S
+            while True:
+                with self._save_lock:
+                    is_saved = self._sync_stores()
+                tried.set()
+                # After a later change, its own thread retries.
+                if is_saved or job.lifecycle.stopped.wait(delay_s) or number != self._changes:
+                    return
+                delay_s = min(2 * delay_s, _LAST_RETRY_S)
+
+        threading.Thread(target=run, name="holds", daemon=True).start()
+        tried.wait(wait_s)
+
+    def _update_training(self, *, is_paused: bool) -> None:
+        with self._lock:
+            if is_paused and not self.is_training_paused:
+                self._job.barrier.request_pause()
+            elif self.is_training_paused and not is_paused:
+                self._job.barrier.release_pause()
+            self.is_training_paused = is_paused
+
+    def _update_publishing(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
+        """Set `is_paused`, or else the hold. Return whether publishing was on."""
+        state = self._job.publishing
+        with self._lock:
+            self._changes += 1
+            was_on, state.pinned = state.is_enabled, state.checkpoint
+            if is_paused is None:
+                state.hold = hold
+            else:
+                state.is_paused = is_paused
+            if was_on or state.is_enabled:
+                state.since_us, state.pinned, state.others = self._job.clock.now_us(), None, {}
+                self._reported = set()
+        self._job.fleet.request_heartbeat()
+        return was_on
+
+    def _pin_current_model(self, since_us: int, began_s: float) -> None:
+        job, state = self._job, self._job.publishing
+        with self._checkpoints.block_checkpoints():
+            # If the commit fails, an older checkpoint serves. The job reports a failing store anyway.
+            with suppress(PsError):
+                if job.clock.monotonic_s() - began_s < _PROMPT_S:
+                    self._checkpoints.commit()
+            newest = job.store.newest
+            with self._lock:
+                is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
+                if is_due and newest is not None and newest.includes_all_shards:
+                    state.pinned = newest.at
+        job.fleet.request_heartbeat()
+
+    def _sync_stores(self) -> bool:
+        """Bring the stores up to date, and return whether all steps succeeded.
+
+        1. Pin the job's own checkpoint, and write the record.
+        2. Choose and pin a checkpoint of each other model, and write the record again.
+        3. Delete the snapshots that the record no longer needs.
+
+        A crash between steps leaves only extra snapshots, which the next coordinator deletes.
+        """
+        state, number, names = self._job.publishing, self._changes, self._models.names
+        if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
+            with self._lock:
+                state.others = {name: at for name, at in state.others.items() if name in names}
+        followed = [model for name in names if (model := self._models.followed_model(name))]
+        followed = [model for model in followed if not model.shares_replica]
+        self._stores |= {model.store for model in followed}
+        at, hold = state.checkpoint, state.hold
+        if not state.is_paused and hold is not None and hold.checkpoint == at:
+            at = None  # the guard has its own snapshot
+        done = [  # 1
+            self._try_step(self._pin_own_checkpoint, at),
+            self._try_step(self._write_hold_record),
+        ]
+        if followed and not state.is_enabled:  # 2
+            done += [self._try_step(self._pin_other_model, model, number) for model in followed]
+            done.append(self._try_step(self._write_hold_record))
+        if not all(done) or number != self._changes:
+            return False
+        kept = {model.store: state.others.get(model.name) for model in followed}
+        done = [  # 3
+            self._try_step(self._delete_snapshots, url, kept.get(url))
+            for url in sorted(self._stores)
+        ]
+        if all(done):
+            self._stores = set(kept)
+        # The store of a model that cannot be read yet may need a change too.
+        return (
+            self._try_step(self._delete_snapshots, None, at)
+            and all(done)
+            and not self._models.faults
+        )
+
+    def _write_hold_record(self) -> None:
+        state = self._job.publishing
+        with self._lock:
+            reasons = () if state.hold is None else state.hold.reasons
+            held = HeldModels(
+                state.since_us, state.is_paused, reasons, state.checkpoint, state.others
+            )
+        self._models.save_hold(
+            held if held.is_paused or reasons else None, is_training_paused=self.is_training_paused
+        )
+
+    def _pin_other_model(self, model: FollowedModel, number: int) -> None:
+        """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
+        state, catalog = self._job.publishing, CheckpointCatalog(open_location(model.store))
+        hold, before, inventory = state.hold, state.others.get(model.name), catalog.take_inventory()
+        usable = [
+            checkpoint
+            for checkpoint in summarize_checkpoints(inventory)
+            if checkpoint.model == model.specs[0].model and not checkpoint.missing_files
+            if inventory.manifests[checkpoint.at].has_trained_model
+        ]
+        if not usable:
+            raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
+        if before is None:
+            usable = [
+                checkpoint for checkpoint in usable if checkpoint.created_us <= state.since_us
+            ] or usable
+        else:
+            usable = [
+                checkpoint
+                for checkpoint in usable
+                if age_sort_key(checkpoint.at) <= age_sort_key(before)
+            ] or usable[:1]
+        if hold is not None and hold.checkpoint is not None:
+            good = self._store.manifest_at(hold.checkpoint.epoch)
+            older = [
+                checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good.event_ts_us
+            ]
+            if not older:
+                self._notify_once(
+                    f"model {model.name} has no checkpoint as old as the last good one, so replicas "
+                    "revert to its oldest, which may have trained on bad data"
+                )
+            usable = older or usable[:1]
+        with self._lock:
+            if number != self._changes:
+                return
+            state.others = {**state.others, model.name: usable[-1].at}
+        self._job.fleet.request_heartbeat()
+        self._create_hold_snapshot(catalog, usable[-1].at)
+
+    def _pin_own_checkpoint(self, at: Cursor | None) -> None:
+        if at is not None:
+            with self._store.open_catalog() as catalog:
+                self._create_hold_snapshot(catalog, at)
+
+    def _create_hold_snapshot(self, catalog: CheckpointCatalog, at: Cursor) -> None:
+        job = self._job
+        create_snapshot(
+            catalog, serving_snapshot_name(job.plan.name, at), at, now_us=job.clock.now_us()
+        )
+
+    def _delete_snapshots(self, url: str | None, kept: Cursor | None) -> None:
+        """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
+        location = self._store.location if url is None else open_location(url)
+        for snapshot in list(CheckpointCatalog(location).snapshots()):
+            at = snapshot.manifest.at
+            if at != kept and snapshot.name == serving_snapshot_name(self._job.plan.name, at):
+                self._store.renew_lease()  # a replaced coordinator must not delete its successor's
+                delete_snapshot(location, snapshot.name)
+
+    def _is_servable(self, at: Cursor) -> bool:
+        try:
+            return self._store.manifest_at(at.epoch).model == self._job.layout.specs[0].model
+        except StoreUnavailableError:
+            raise
+        except PsError:
+            return False
+
+    def _try_step(self, step: Callable[..., None], *arguments: object) -> bool:
+        lifecycle = self._job.lifecycle
+        if lifecycle.stopped.is_set():
+            return False
+        try:
+            step(*arguments)
+        except PsError as error:
+            if not lifecycle.stopped.is_set() and not lifecycle.stop_if_replaced(error):
+                text = f"cannot save which checkpoints replicas serve: {error}; will retry"
+                self._notify_once(text, type(error).__name__)
+            return False
+        return True
+
+    def _notify_once(self, message: str, kind: str | None = None) -> None:
+        if (kind or message) not in self._reported:
+            self._reported.add(kind or message)
+            self._job.notify(message)

@@ -1,0 +1,202 @@
+"""The set of models that a job serves. It is kept in the store and sent in heartbeat responses."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, SpecError
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.publishing.trainers import TrainerMonitors
+from trilith.ps.store.records.serving_record import ServingRecord
+from trilith.serving.server.served_models import ServedModels
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.ps.store.records.serving_record import HeldModels, ModelSource
+    from trilith.serving.server.served_models import FollowedModel, ModelsReport
+
+# How often to retry a model that could not be read when the job started.
+_RETRY_S = 10.0
+
+
+def check_multi_model_support(job: CoordinatorContext) -> None:
+    """Raise SpecError if the job's serving configuration does not support serving additional models."""
+    serve = job.plan.serve
+    if not job.fleet.replicas:
+        raise SpecError("this job has no servers; start it with trilith serve")
+    if serve.is_multiprocess:
+        raise SpecError(
+            "serving several models requires serve.processes: 1; if one process is too slow, raise "
+            "serve.replicas instead"
+        )
+    if serve.parts > 1:
+        raise SpecError(
+            "serving several models requires serve.parts: 1, because each server needs all embeddings "
+            "of the other model; remove serve.parts"
+        )
+
+
+class ServedModelSet:
+    """The set of models that the replicas should serve. Changes are saved before they are sent. Thread-safe.
+
+    record: The desired models. Version 0 means that the job has only ever served its own model.
+    trainers: Monitors the jobs that train the other models.
+    """
+
+    def __init__(self, job: CoordinatorContext) -> None:
+        self._job = job
+        self._lock = threading.Lock()
+        self._followed: dict[str, FollowedModel] = {}
+        self._desired_models: ServedModels | None = None
+        # `record` lacks the stored models if this run cannot serve them.
+        self.record = self._stored_record = ServingRecord()
+        self._is_save_uncertain = False
+        self.faults: dict[str, str] = {}
+        self.trainers = TrainerMonitors(job.clock, job.lifecycle.stopped)
+
+    def load(self) -> ServingRecord:
+        """Read and return the store's record. Raises StoreUnavailableError."""
+        try:
+            self._stored_record = self._job.store.read_serving_record()
+        except (CorruptFileError, ForeignFileError) as error:
+            self._job.notify(f"{error}; serving only the job's own model, and ending any pause")
+        return self._stored_record
+
+    def save_hold(self, held: HeldModels | None, *, is_training_paused: bool = False) -> None:
+        """Save the pauses and the hold, or their end. Raises FencedError, StoreUnavailableError."""
+        with self._lock:
+            record = replace(self._stored_record, held=held, is_training_paused=is_training_paused)
+            if record != self._stored_record or self._is_save_uncertain:
+                self._write(record)
+
+    def start_serving(self) -> None:
+        """Serve the models that load() found. Unreadable models are retried in the background."""
+        job = self._job
+        if not self._stored_record.version:
+            return
+        try:
+            check_multi_model_support(job)
+        except SpecError as error:
+            job.notify(f"serving only the job's own model: {error}")
+            return
+        self.record = self._stored_record
+        self._reload_failed_models()
+        self._update_desired_models()
+        if self.faults:
+            threading.Thread(target=self._run_retry_loop, name="models", daemon=True).start()
+
+    def models_for_replica(self, report: ModelsReport) -> ServedModels | None:
+        """Return the models that a replica should serve, or None if it reports that it has that list."""
+        wanted = self._desired_models
+        return None if wanted is None or wanted.version == report.version else wanted
+
+    @property
+    def live_model(self) -> str:
+        """The name of the live model, which gets all traffic that no challenger gets."""
+        return self.record.live or self._job.plan.name
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all models, with the job's own first."""
+        return [self._job.plan.name, *(source.name for source in self.record.sources)]
+
+    def followed_model(self, name: str) -> FollowedModel | None:
+        """Return a served model that another job trains, or None for an unreadable or local model."""
+        return self._followed.get(name)
+
+    def is_trained_here(self, name: str) -> bool:
+        """Return whether a served model is the job's own, with its own value or another."""
+        model = self._followed.get(name)
+        return name == self._job.plan.name if model is None else model.shares_replica
+
+    def read(self, source: ModelSource) -> FollowedModel:
+        """Describe a model from its job file and store. Raises job-file errors and StoreError."""
+        follow = self._job.plan.follow_model
+        if follow is None:
+            raise SpecError("this job was not made from a job file, and cannot serve other models")
+        return follow(source)
+
+    def update_models(
+        self,
+        update: Callable[[ServingRecord], ServingRecord],
+        added: FollowedModel | None = None,
+        requested: WaitReporter = NO_REPORTER,
+    ) -> int:
+        """Update and save the list of served models, notify the replicas, and return the list's new version.
+
+        `update` maps the current record to the new one, and `added` is the model that it appends, if any.
+        Nothing changes if this raises NoStoreError, StoreError, OperationCancelledError or an error of
+        `update`.
+        """
+        with self._lock:
+            version = self.record.version + 1
+            record = replace(
+                update(self.record),
+                version=version,
+                held=self._stored_record.held,
+                is_training_paused=self._stored_record.is_training_paused,
+            )
+            if added is not None:
+                *others, newest = record.sources
+                record = replace(record, sources=(*others, replace(newest, added=version)))
+            requested.mark_uncancelable()
+            requested.report_waiting("the store")
+            self._write(record)
+            requested.end_wait()
+            self.record = record
+            if added is not None:
+                self._followed = {**self._followed, added.name: replace(added, added=version)}
+            self._update_desired_models()
+        self._job.fleet.request_heartbeat()
+        return version
+
+    def _write(self, record: ServingRecord) -> None:
+        self._is_save_uncertain = True  # a write that fails may still have replaced the file
+        self._job.store.save_serving_record(record)
+        self._stored_record, self._is_save_uncertain = record, False
+
+    def _update_desired_models(self) -> None:
+        names = {source.name for source in self.record.sources}
+        self._followed = {n: model for n, model in self._followed.items() if n in names}
+        self.faults = {name: fault for name, fault in self.faults.items() if name in names}
+        self._desired_models = ServedModels(
+            version=self.record.version,
+            live=self.live_model,
+            shares=dict(self.record.shares),
+            followed=tuple(self._followed.values()),
+        )
+        self.trainers.monitor(
+            model for model in self._followed.values() if not model.shares_replica
+        )
+
+    def _reload_failed_models(self) -> bool:
+        """Retry loading the models that were unreadable, and return whether any attempt succeeded."""
+        has_new = False
+        for source in self.record.sources:
+            if source.name in self._followed:
+                continue
+            try:
+                model = self.read(source)
+            except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
+                if source.name not in self.faults:
+                    self._job.notify(f"model {source.name} cannot be served: {error}; trying again")
+                self.faults = {**self.faults, source.name: str(error)}
+                continue
+            with self._lock:
+                self._followed = {**self._followed, source.name: model}
+                self.faults = {n: why for n, why in self.faults.items() if n != source.name}
+            has_new = True
+        return has_new
+
+    def _run_retry_loop(self) -> None:
+        while self.faults and not self._job.lifecycle.stopped.wait(_RETRY_S):
+            if self._reload_failed_models():
+                try:
+                    self.update_models(lambda record: record)
+                except PsError as error:
+                    self._job.notify(f"cannot save the list of served models: {error}")

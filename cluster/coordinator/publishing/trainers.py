@@ -1,0 +1,157 @@
+"""Check whether other jobs, whose models this job serves, are alive, by watching their store locks."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import PsError
+from trilith.base.redaction import redact_url
+from trilith.cluster.coordinator.reports import Trainer
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease_record import newest_lease
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from trilith.base.clock import Clock
+    from trilith.cluster.coordinator.reports import TrainerState
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.records.lease_record import LeaseRecord
+    from trilith.serving.server.served_models import FollowedModel
+
+_POLL_S = 1.0
+# After this long without a response from its store, a job's state is unknown.
+_UNANSWERED_S = 10.0
+# A cluster needs a few seconds to start another coordinator, and may have to wait for capacity.
+REPLACED_WITHIN_S = 30.0
+# The grace period after two missed renewals.
+_LATE_S = 2.0
+# The assumed renewal interval until two renewals were seen: a quarter of the lease (as in the first release)
+# plus the pause between two checks.
+_RENEWALS_PER_LEASE, _PAUSE_S = 4, 5.0
+# A quicker renewal was not periodic: the holder was updating the record.
+_LEAST_S = 4.0
+
+
+class TrainerLeaseMonitor:
+    """A read-only monitor of the lock that a job holds on its checkpoint store. Not thread-safe.
+
+    The death of a local process is seen at once. For a remote process, the time since it last renewed the
+    lock is measured on this process's clock, so clock skew does not matter.
+    """
+
+    def __init__(self, job: str, location: Location, clock: Clock) -> None:
+        self._job = job
+        self._location = location
+        self._clock = clock
+        self._newest: LeaseRecord | None = None
+        self._last_renewal_s = 0.0
+        self._every_s: float | None = None
+
+    def poll(self) -> Trainer:
+        """Return the job's current state. Raises StoreUnavailableError."""
+        _, record = newest_lease(self._location)
+        url = redact_url(self._location.url)
+        if record is None:
+            return Trainer(self._job, url, "unknown")
+        if record != self._newest:
+            self._observe_lease(record)
+        silent_s = self._clock.monotonic_s() - self._last_renewal_s
+        state = self._trainer_state(record, silent_s)
+        return Trainer(
+            job=self._job,
+            store=url,
+            state=state,
+            host=record.holder.host,
+            pid=record.holder.pid,
+            silent_s=silent_s,
+            ended_us=record.renewed_us if state == "ended" else None,
+        )
+
+    def _observe_lease(self, record: LeaseRecord) -> None:
+        before, self._newest = self._newest, record
+        self._last_renewal_s = self._clock.monotonic_s()
+        if before is None:
+            if record.holder.is_same_machine_and_boot():
+                self._last_renewal_s -= max(0.0, (self._clock.now_us() - record.renewed_us) / 1e6)
+        elif before.holder.nonce != record.holder.nonce:
+            self._every_s = None
+        else:
+            every_s = (record.renewed_us - before.renewed_us) / 1e6  # both on the holder's clock
+            self._every_s = every_s if every_s >= _LEAST_S else self._every_s
+
+    def _trainer_state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
+        lease_s = record.lease_us / 1e6
+        is_running = record.holder.is_running()
+        if record.released:
+            return "ended"
+        if is_running is False:
+            is_replaced = record.holder.is_replaced_on_failure and silent_s < REPLACED_WITHIN_S
+            return "replacing" if is_replaced else "vanished"
+        if silent_s > lease_s and is_running is None:
+            return "vanished"
+        usual_s = lease_s / _RENEWALS_PER_LEASE + _PAUSE_S
+        every_s = min(self._every_s or usual_s, usual_s)
+        return "silent" if silent_s > 2 * every_s + _LATE_S else "alive"
+
+
+class TrainerMonitors:
+    """Monitors whether the jobs that train the served models are alive, with one thread per job. Thread-safe."""
+
+    def __init__(self, clock: Clock, stopped: threading.Event) -> None:
+        self._clock = clock
+        self._stopped = stopped
+        self._lock = threading.Lock()
+        self._watches: dict[tuple[str, int], _MonitorThread] = {}
+
+    def monitor(self, models: Iterable[FollowedModel]) -> None:
+        """Start monitoring the training jobs of these models, and stop monitoring all others."""
+        wanted = {(model.name, model.added): model for model in models}
+        with self._lock:
+            for key in self._watches.keys() - wanted.keys():
+                self._watches.pop(key).is_wanted = False
+            for key in wanted.keys() - self._watches.keys():
+                watch = self._watches[key] = _MonitorThread(wanted[key], self._clock)
+                threading.Thread(
+                    target=watch.run, args=(self._stopped.wait,), name="trainer", daemon=True
+                ).start()
+
+    def trainer_of(self, name: str) -> Trainer | None:
+        """Return the state of the job that trains a model, or None if it has not been checked yet."""
+        with self._lock:
+            found = [watch for (known, _), watch in self._watches.items() if known == name]
+        return found[0].current_status() if found else None
+
+
+class _MonitorThread:
+    """The monitor thread of one job. It exits when `is_wanted` becomes False."""
+
+    def __init__(self, model: FollowedModel, clock: Clock) -> None:
+        self.is_wanted = True
+        self._model = model
+        self._clock = clock
+        self._last_status: Trainer | None = None
+        self._last_status_s = clock.monotonic_s()
+
+    def current_status(self) -> Trainer | None:
+        """Return the training job's last polled status, with the state "unknown" if the poll is too old."""
+        status, ago_s = self._last_status, self._clock.monotonic_s() - self._last_status_s
+        if ago_s <= _UNANSWERED_S:
+            return status
+        status = status or Trainer(self._model.name, redact_url(self._model.store), "unknown")
+        return replace(status, state="unknown")
+
+    def run(self, wait: Callable[[float], bool]) -> None:
+        signs: TrainerLeaseMonitor | None = None
+        while self.is_wanted:
+            try:
+                if signs is None:
+                    location = open_location(self._model.store)
+                    signs = TrainerLeaseMonitor(self._model.name, location, self._clock)
+                self._last_status, self._last_status_s = signs.poll(), self._clock.monotonic_s()
+            except PsError:
+                pass  # current_status() reports a lasting failure, and the replicas report its reason
+            if wait(_POLL_S):
+                return

@@ -1,0 +1,94 @@
+"""Save changes to a job's withdrawn items, and send them to its replicas."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.base.errors import JobBusyError, PsError
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
+from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cluster.coordinator.context import CoordinatorContext
+
+# How long a change waits for earlier changes, and then for the replicas. Together, they fit into a relayed call.
+_LOCK_S = _REPLICAS_S = 2.0
+# A long list is expensive to save, so updates that begin and end no withdrawal are saved in batches.
+_LONG_LIST, _BATCH_S = 5_000, 0.5
+
+
+class WithdrawalList:
+    """A job's withdrawals. A change is saved before replicas get it, and waits for no operation. Thread-safe."""
+
+    def __init__(self, job: CoordinatorContext) -> None:
+        self._job = job
+        self._lock = threading.Lock()
+        self.current = Withdrawals()
+        self._batch: list[Any] = []  # pairs of keys and their times
+        # The number of writes that have failed since the last success. Each may still have taken effect.
+        self._failed_writes = 0
+
+    def load(self) -> None:
+        """Read the stored withdrawals. Raises StoreError."""
+        self.current = self._job.store.read_withdrawals()
+        # The previous coordinator may have a write in flight.
+        self._failed_writes = int(self.current.version > 0)
+
+    def change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
+        """Save changes. With `wait`, also wait for the reachable replicas. Raises JobBusyError or StoreError."""
+        job = self._job
+        if job.lifecycle.stopped.is_set() or not self._lock.acquire(timeout=_LOCK_S):
+            raise JobBusyError("the job is stopping, or its store is slow; try again")
+        try:
+            if changes and not wait and all(map(self._can_wait, changes)):
+                had_batch = bool(self._batch)
+                self._batch += (
+                    (new.keys, new.times_us) for new in changes if not new.only_reverses
+                )
+                if self._batch and not had_batch:
+                    threading.Thread(
+                        target=self._save_batch, args=[self._batch], daemon=True
+                    ).start()
+                return
+            if self._batch:
+                keys, times_us = np.hstack(self._batch)
+                changes = [WithdrawalChange(keys, False, times_us), *changes]
+            changed = self.current.apply(changes)
+            if changed is not self.current or self._failed_writes:
+                self._failed_writes += 1
+                changed = replace(changed, version=self.current.version + self._failed_writes)
+                self.current = changed = job.store.save_withdrawals(changed)
+                self._failed_writes = 0
+                job.fleet.request_heartbeat()
+            self._batch = []
+        finally:
+            self._lock.release()
+
+        def is_served() -> bool:
+            heartbeats = job.members.replica_heartbeats(HEARD_WITHIN_S)
+            return all(beat.withdrawals_version >= changed.version for beat in heartbeats)
+
+        if wait:
+            job.members.wait_for(is_served, _REPLICAS_S)
+
+    def _can_wait(self, change: WithdrawalChange) -> bool:
+        if self._failed_writes or len(self.current.keys) < _LONG_LIST:
+            return False
+        is_update = change.only_reverses or isinstance(change.times_us, np.ndarray)
+        return is_update and not np.any(self.current.look_up(change.keys)[0] | change.is_withdrawn)
+
+    def _save_batch(self, batch: object) -> None:
+        while not self._job.lifecycle.stopped.wait(_BATCH_S) and batch is self._batch:
+            with suppress(PsError):  # after a failed write, callers get the error
+                self.change([], wait=False)
+
+    def newer_than(self, version: int) -> Withdrawals | None:
+        """Return the withdrawals, or None if a replica with this version already has them."""
+        return self.current if self.current.version > version else None

@@ -1,0 +1,326 @@
+"""Keep a leader for every shard, replacing processes that die."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from trilith.base.crash_points import crash_point
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    JobBusyError,
+    PsError,
+    ShardUnavailableError,
+    SpecError,
+)
+from trilith.cluster.coordinator.context import without_worker_state
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.shards.election import (
+    Candidate,
+    elect_leader,
+    has_uncommitted_rollback,
+)
+from trilith.cluster.coordinator.state.leaders import ShardLeader, live_processes
+from trilith.ps.net.routing_table import Leader
+from trilith.ps.server.port import time_until_stall_s
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.fleet import ShardInstance
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.cluster.coordinator.shards.election import Election
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.server.port import ShardServerStatus
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.manifest import Manifest
+
+# A process that does not respond to hello() within this time is not elected.
+HELLO_S = 5.0
+_FIRST_RETRY_S = 0.05
+_MOST_RETRY_S = 1.0
+_POLL_S = 0.1
+# The maximum number of concurrent restores. Each blocks one thread.
+_AT_ONCE = 256
+# Further restores in one election do not count as progress, because they are likely to fail again.
+_MOST_RESTORES = 3
+
+
+class LeaderElector:
+    """Runs shard leader elections in background threads, retrying until each succeeds. Thread-safe."""
+
+    def __init__(self, job: CoordinatorContext) -> None:
+        self._job = job
+        self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
+        self._changed = threading.Condition()
+        self._elections: dict[int, bool] = {}  # may_keep of each running election
+        self._busy_count = 0
+        self._restores: dict[int, tuple[ShardInstance, int]] = {}  # the last, and their number
+        self._suspend_count = 0
+        self._changes = 0
+        self.sources: dict[int, str] = {}
+        self.errors: dict[int, str] = {}
+        # Unreadable files that a shard's restore could not avoid.
+        self.damaged: set[str] = set()
+
+    def ensure_leader(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
+        """Start electing a shard's leader in the background, preferably not the process `avoid`.
+
+        If `may_keep` is False, the leader reloads the newest checkpoint, even in an election that has begun.
+        """
+        with self._changed:
+            if shard in self._elections:
+                self._elections[shard] = self._elections[shard] and may_keep
+                return
+            self._elections[shard] = may_keep
+        with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
+            self._pool.submit(self._retry_until_elected, shard, avoid)
+
+    def is_electing(self, shard: int) -> bool:
+        """Return whether an election is running for the shard."""
+        return shard in self._elections
+
+    def make_stall_timer(self, timeout_s: float) -> Callable[[], float]:
+        """Return a function that gives the time left until no restore has made progress for `timeout_s`."""
+        now_s = self._job.clock.monotonic_s
+        by_s = now_s() + timeout_s
+
+        def remaining_s() -> float:
+            nonlocal by_s
+            for instance, count in list(self._restores.values()):
+                if now_s() >= by_s and count <= _MOST_RESTORES:
+                    by_s = time_until_stall_s(instance.port, "load", timeout_s) + now_s()
+            return max(0.0, by_s - now_s())
+
+        return remaining_s
+
+    def retry_elections(self) -> None:
+        """Make waiting elections retry now, because a process has started or exited."""
+        with self._changed:
+            self._changes += 1
+            self._changed.notify_all()
+
+    @property
+    def is_suspended(self) -> bool:
+        return self._suspend_count > 0
+
+    @contextmanager
+    def suspend_elections(
+        self, timeout_s: float, requested: WaitReporter = NO_REPORTER
+    ) -> Iterator[None]:
+        """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
+        by_s = self._job.clock.monotonic_s() + timeout_s
+        with self._changed:
+            self._suspend_count += 1
+        try:
+            with self._changed:
+                while not self._changed.wait_for(lambda: self._busy_count == 0, _POLL_S):
+                    if self._job.clock.monotonic_s() >= by_s:
+                        raise JobBusyError(
+                            f"replacing a shard has taken more than {timeout_s:g} s; check the job's "
+                            "status, and try again when all shards are up"
+                        )
+                    requested.report_waiting("a shard to be replaced")
+            requested.end_wait()
+            yield
+        finally:
+            with self._changed:
+                self._suspend_count -= 1
+                self._changed.notify_all()
+
+    def close(self) -> None:
+        """Cancel the queued elections, without waiting for running ones."""
+        with self._changed:
+            self._changed.notify_all()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def candidates(self, shard: int, avoid: str | None = None) -> list[Candidate]:
+        """Return the processes that could lead a shard. The process `avoid` is a last resort."""
+        job = self._job
+        live = live_processes(job.fleet.instances(shard))
+        others = {name: process for name, process in live.items() if process.process != avoid}
+        for requested in (others, live) if len(others) < len(live) else (live,):
+            replies = job.fanout.call_all(
+                "hello", requested, lambda _, process: process.instance.port.hello(), HELLO_S
+            )
+            if replies.results:
+                break
+        found = [Candidate(live[name].instance, status) for name, status in replies.results.items()]
+        # A fleet may not have noticed yet that a process has been replaced, or that it is gone.
+        current = [
+            candidate
+            for candidate in found
+            if candidate.instance.process == candidate.status.process
+        ]
+        for candidate in current:
+            job.record(candidate.status)
+        return [
+            candidate
+            for candidate in current
+            if self.is_compatible(candidate.instance, candidate.status)
+        ]
+
+    def is_compatible(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
+        """Return whether a process runs the job's code."""
+        return self._job.compatibility.check_process(instance.name, status)
+
+    def restore(
+        self, instance: ShardInstance, spec: ShardSpec, shards: int, manifest: Manifest | None
+    ) -> ShardServerStatus:
+        """Restore a shard into an instance, avoiding damaged files. Raises StoreError, ShardUnavailableError."""
+        job, damaged = self._job, set[str]()
+        while True:
+            try:
+                sent = None if manifest is None else without_worker_state(manifest)
+                return instance.port.restore(job.term, spec, shards, sent)
+            except (CorruptFileError, FileMissingError) as error:
+                way = None
+                if manifest is not None:
+                    damaged.add(error.name)
+                    way = job.store.require_store("restoring").without_damage(manifest, damaged)
+                if way is None:
+                    self.damaged |= damaged
+                    job.leaders.notify()
+                    raise
+                job.notify(f"shard {spec.shard}: {error}; restoring without it")
+                manifest = way
+
+    def _retry_until_elected(self, shard: int, avoid: str | None) -> None:
+        job, retry_s = self._job, _FIRST_RETRY_S
+        try:
+            while not job.lifecycle.stopped.is_set():
+                seen = self._changes
+                if self._attempt_election(shard, avoid):
+                    return
+                with self._changed:
+                    self._changed.wait_for(
+                        lambda: self._changes != seen or job.lifecycle.stopped.is_set(),  # noqa: B023
+                        retry_s,
+                    )
+                retry_s = min(_MOST_RETRY_S, 2 * retry_s)
+        finally:
+            with self._changed:
+                self._elections.pop(shard, None)
+                self._restores.pop(shard, None)
+
+    def _attempt_election(self, shard: int, avoid: str | None) -> bool:
+        job = self._job
+        with self._changed:
+            self._changed.wait_for(
+                lambda: not self._suspend_count or job.lifecycle.stopped.is_set()
+            )
+            if (
+                job.lifecycle.stopped.is_set() or shard >= job.shard_count
+            ):  # resharding may have removed it
+                return True
+            self._busy_count += 1
+        try:
+            self._elect_and_activate(shard, avoid)
+        except SpecError as error:
+            # The existing state cannot be used, so restore it on the next attempt.
+            self._elections[shard] = False
+            self._record_election_error(shard, error)
+        except PsError as error:
+            if job.lifecycle.stop_if_replaced(error):
+                return True
+            self._record_election_error(shard, error)
+        else:
+            self.errors.pop(shard, None)
+            return True
+        finally:
+            with self._changed:
+                self._busy_count -= 1
+                self._changed.notify_all()
+        return False
+
+    def _elect_and_activate(self, shard: int, avoid: str | None) -> None:
+        """Elect and activate a leader for a shard.
+
+        1. Remove the previous leader from the routing table.
+        2. Choose among the responsive processes.
+        3. Restore the shard in the chosen process, if its state is unusable.
+        4. Get a new generation (fencing token), even for a current leader. Replicas may have seen a later
+        one.
+        5. Tell the process to lead, numbering its sync epochs above all earlier ones.
+        6. Add the leader to the routing table, which makes the standbys follow it.
+
+        After a crash, the process is chosen or restored again, or adopted if step 5 was done. Raises
+        ShardUnavailableError, StoreError, SpecError, FencedError, StaleTermError.
+        """
+        job = self._job
+        before = job.leaders.leader_of(shard)
+        crash_point("election.remove_leader")
+        job.leaders.remove_leader(shard)
+        may_keep = self._elections.get(shard, True)
+        crash_point("election.choose")
+        choice = self._elect(shard, may_keep=may_keep, avoid=avoid)
+        instance = choice.candidate.instance
+        if choice.how == "restore":
+            if before is not None and before.is_up:
+                _step_down(before, job.term)
+            self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
+            crash_point("election.restore")
+            self.restore(
+                instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
+            )
+        crash_point("election.next_generation")
+        generation = job.store.next_generation()
+        crash_point("election.lead")
+        status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)
+        if has_uncommitted_rollback(
+            status, self.saved_cursor(shard)
+        ):  # a command that arrived late
+            raise SpecError(
+                f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
+                "never committed"
+            )
+        job.deletions.send_to(instance.port)
+        leader = Leader(shard, status.address, generation)
+        crash_point("election.route")
+        job.leaders.put(shard, ShardLeader(leader, instance, status.process))
+        job.fleet.request_heartbeat()
+        is_first = shard not in self.sources
+        self.sources[shard] = "store" if choice.how == "restore" else "standby"
+        # Do not log the first election of a job.
+        if choice.how != "adopt" and not is_first:
+            how = "its standby" if choice.how == "promote" else "from the store"
+            job.notify(
+                f"shard {shard} is led by {instance.name} on {status.node}, {how}, generation {generation}"
+            )
+        job.lifecycle.woken.set()
+
+    def _elect(self, shard: int, *, may_keep: bool, avoid: str | None) -> Election:
+        job = self._job
+        saved = self.saved_cursor(shard)
+        found = self.candidates(shard, avoid)
+        choice = elect_leader(found, shard, job.shard_count, saved, may_keep=may_keep, avoid=avoid)
+        if choice is None:
+            for instance in job.fleet.instances(shard):
+                rejection = job.compatibility.rejection_reason(instance.name)
+                if rejection is not None:
+                    raise rejection
+            raise ShardUnavailableError(
+                f"shard {shard}", "no process is running that could become the shard's leader"
+            )
+        return choice
+
+    def saved_cursor(self, shard: int) -> Cursor:
+        return self._job.store.saved_cursor(shard)
+
+    def _record_election_error(self, shard: int, error: PsError) -> None:
+        reported = f"shard {shard} has no leader yet: {error}"
+        # Do not log that a process is still starting.
+        if self.errors.get(shard) != reported and not isinstance(error, ShardUnavailableError):
+            self._job.notify(reported)
+        self.errors[shard] = reported
+
+
+def _step_down(led: ShardLeader, term: int) -> None:
+    try:
+        led.instance.port.step_down(term)
+    except ShardUnavailableError:
+        return  # its further updates are discarded, and the new leader trains them again

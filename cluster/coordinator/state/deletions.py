@@ -1,0 +1,55 @@
+"""A job's list of deleted IDs. Changes are saved before any process gets them."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import JobBusyError
+from trilith.ps.deletions import NO_DELETIONS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.state.store import JobStore
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.deletions import Deletions
+    from trilith.ps.server.port import ShardPort
+
+_LOCK_S = 10.0
+
+
+class DeletionList:
+    """Thread-safe. Changes raise JobBusyError or StoreError."""
+
+    def __init__(self, store: JobStore, features: FeatureSpec) -> None:
+        self._store, self._features = store, features
+        self._lock = threading.Lock()
+        self.current = NO_DELETIONS
+        # A write that fails may still take effect, so its version is not used again.
+        self._failed_writes = 0
+
+    def change(self, update: Callable[[Deletions], Deletions]) -> None:
+        """Save the result of `update`, unless the list stays empty."""
+        if not self._lock.acquire(timeout=_LOCK_S):
+            raise JobBusyError("the store is too slow to save the list of deleted IDs; try again")
+        try:
+            if (changed := update(self.current)).ids:
+                changed = replace(changed, version=changed.version + self._failed_writes)
+                self._failed_writes += 1
+                self.current = self._store.save_deletions(changed)
+                self._failed_writes = 0
+        finally:
+            self._lock.release()
+
+    def prepare_return_to(self, epoch: int) -> None:
+        """Mark the IDs that a checkpoint may hold as pending. Call this before the job returns to it."""
+        self.change(lambda deletions: deletions.as_of(epoch))
+
+    def send_to(self, leader: ShardPort) -> None:
+        """Make a leader keep the IDs' own rows out of all its later model versions. A purge needs USER_TABLES."""
+        if ids := self.current.ids:
+            from trilith.model.deleted_ids import USER_TABLES, own_row_keys
+
+            leader.forget(self._store.term, own_row_keys(self._features, ids), USER_TABLES)

@@ -1,0 +1,290 @@
+"""Adapt a checkpoint's dense variables to a job whose features were added, removed or reordered.
+
+An axis of a dense variable may consist of named parts, such as one per input feature of a first layer. Each
+part's weights and optimizer state move to its new position, and removed parts are dropped.
+
+Weights for a new embedding feature get the usual initialization, because they would learn slowly from zero.
+Weights for a new numeric feature start at zero, because its values may be large.
+
+A stacked regression keeps the terms of its remaining inputs, whether features or labels changed them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+import numpy as np
+
+from trilith.ps.features import renamed_features
+from trilith.ps.store.changes.migration import migrate_dense_description
+from trilith.ps.store.changes.module_change import AxisMatch, ModuleChange, Move
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.ps.block.block import DenseDelta
+    from trilith.ps.dense.spec import DenseSpec, Parts
+    from trilith.ps.features import Features
+    from trilith.ps.optimizers import StackedRegression
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.description import DenseDescription, ModelDescription
+
+REGRESSION = "stacked_regression"
+# This factor changes no prediction. Unlike zero, it lets gradients pass through a ReLU that follows.
+_NEARLY_ZERO = 1e-8
+
+
+class PartNames:
+    """A lookup of the name under which a checkpoint stores each feature's slice of a dense variable."""
+
+    def __init__(
+        self, stored: Features | None, job: Features | None, reset: Collection[str]
+    ) -> None:
+        self._names: Mapping[str, str] = {}
+        if stored is not None and job is not None:
+            self._names = renamed_features(stored, job)
+        self._reset = frozenset(reset)
+        self._numbers = frozenset(feature.name for feature in job or () if feature.slot is None)
+
+    def is_numeric_input(self, part: str) -> bool:
+        """Return whether a part of a dense variable belongs to a numeric input rather than an embedding."""
+        return part.rpartition("\t")[2] in self._numbers
+
+    def stored_name(self, part: str) -> str | None:
+        """Return the checkpoint's name for a feature's slice of a dense variable, or None if it is reset."""
+        made, tab, feature = part.rpartition("\t")
+        if feature in self._reset:
+            return None
+        return f"{made}{tab}{self._names.get(feature, feature)}"
+
+
+class _RegressionMove(NamedTuple):
+    """A job's regression, with the stored index of each of its inputs, or None for a new one."""
+
+    regression: StackedRegression
+    stored_inputs: int
+    sources: list[int | None]
+
+    def apply(self, stored: DenseDelta) -> DenseDelta:
+        weights, state = self.regression.adopt(
+            stored.weights, stored.state, self.stored_inputs, self.sources
+        )
+        return replace(stored, weights=weights, state=state)
+
+
+class DenseFit:
+    """A callable that adapts a checkpoint's dense variables to the given shards of a job.
+
+    A variable that cannot be adapted is left unchanged, and ps.store.changes.compatibility.find_incompatibilities() rejects it.
+    """
+
+    def __init__(
+        self,
+        stored: ModelDescription,
+        specs: Sequence[ShardSpec],
+        names: PartNames,
+        change: ModuleChange | None = None,
+    ) -> None:
+        change = change or ModuleChange()
+        self._replaced, self._shifts = change.replaced, change.shifts
+        self._names = names
+        self._seed = specs[0].seed if specs else 0
+        self._fits: dict[str, tuple[DenseSpec, Move]] = {}
+        self._regressions: dict[str, _RegressionMove] = {}
+        for spec in (variable for shard in specs for variable in shard.dense):
+            if move := change.moves.get(spec.name):
+                self._fits[spec.name] = replace(spec, held=None), move
+            before = None if spec.name in change.replaced else stored.dense.get(spec.name)
+            if before is not None and before.optimizer == spec.optimizer.name == REGRESSION:
+                if moved := _move_regression(before, spec, names):
+                    self._regressions[spec.name] = moved
+                continue
+
+            axes = None if before is None else _axis_mappings(before, spec, names)
+            if before is None or axes is None:
+                continue
+            extents = zip(before.shape, spec.shape, axes, strict=True)
+            is_current = migrate_dense_description(spec.name, before) is before
+            if not is_current or not all(_is_identity_mapping(*along) for along in extents):
+                self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, [])
+
+    @property
+    def changed_variables(self) -> frozenset[str]:
+        """The names of the variables that need to be adapted."""
+        return frozenset({*self._fits, *self._regressions})
+
+    @property
+    def changes_regressions(self) -> bool:
+        return bool(self._regressions)
+
+    @property
+    def renamed_variables(self) -> frozenset[str]:
+        """The names of the variables that take the values of a stored variable with another name."""
+        sources = {name: move.source for name, (_, move) in self._fits.items()}
+        return frozenset(name for name, source in sources.items() if source not in (None, name))
+
+    def convert(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+        """Return stored variables in the job's layout. A changed module needs all of its variables at once."""
+        stored, weights = dict(stored), {name: value.weights for name, value in stored.items()}
+        shifts = self._shifts(weights) if self._shifts else {}
+        for name in shifts.keys() & stored.keys():
+            stored[name] = replace(stored[name], weights=weights[name] + shifts[name])
+        dense = {name: value for name, value in stored.items() if name not in self._replaced}
+        for name, (spec, move) in self._fits.items():
+            if move.source is None:
+                dense[name] = self._initial_value(spec, move)
+            elif move.source in stored:
+                dense[name] = self(name, stored[move.source])
+        for name in self._regressions.keys() & stored.keys():
+            dense[name] = self(name, stored[name])
+        return dense
+
+    def __call__(self, name: str, stored: DenseDelta) -> DenseDelta:
+        """Return a stored variable in the job's layout, or `stored` itself if nothing changed."""
+        if name in self._regressions:
+            return self._regressions[name].apply(stored)
+        if name not in self._fits:
+            return stored
+        spec, move = self._fits[name]
+        into, out_of = (np.ix_(*(axis[side] for axis in move.axes)) for side in (0, 1))
+        begun = self._initial_value(spec, move)
+        if not stored.state.size:  # migrated quantiles keep their empty sketches
+            begun.weights[into] = stored.weights[out_of]
+            return begun
+        for new, old in zip(
+            _weights_and_state_views(begun, spec),
+            _weights_and_state_views(stored, spec),
+            strict=True,
+        ):
+            new[into] = old[out_of]
+        by_element = _states_per_weight(spec)
+        # The remaining state, such as the step count, belongs to the whole variable.
+        begun.state[by_element * begun.weights.size :] = stored.state[
+            by_element * stored.weights.size :
+        ]
+        return begun
+
+    def _initial_value(self, spec: DenseSpec, move: Move) -> DenseDelta:
+        """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
+        # Imported lazily, because loading its kernels is too slow for offline commands.
+        from trilith.ps.dense.store import DenseStore
+
+        if (initial := spec.initial if move.initial is None else move.initial) is not None:
+            spec = replace(spec, initial=(initial := initial.reshape(spec.shape).copy()))
+            for axis, indexes in move.zeroed:
+                initial.swapaxes(0, axis)[indexes] *= _NEARLY_ZERO
+        begun, at_zero = (
+            DenseStore([variant], self._seed).export()[spec.name]
+            for variant in (spec, replace(spec, init_scale=None))
+        )
+        for axis, parts in enumerate(spec.parts):
+            for name, begin, extent in _with_start_offsets(parts or ()):
+                if self._names.is_numeric_input(name):
+                    here = (slice(None),) * axis + (slice(begin, begin + extent),)
+                    for new, zero in zip(
+                        _weights_and_state_views(begun, spec),
+                        _weights_and_state_views(at_zero, spec),
+                        strict=True,
+                    ):
+                        new[here] = zero[here]
+        return begun
+
+
+def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
+    """Return whether a stored dense variable can be adapted to the job's current features."""
+    are_regressions = stored.optimizer == job.optimizer == REGRESSION
+    return are_regressions or _axis_mappings(stored, job, names) is not None
+
+
+def _move_regression(
+    stored: DenseDescription, job: DenseSpec, names: PartNames
+) -> _RegressionMove | None:
+    """Match the inputs of two regressions by name. Return None if the stored one fits as it is."""
+    inputs = _regression_inputs(stored.parts)
+    positions: dict[str | None, int] = {name: at for at, name in enumerate(inputs)}
+    sources = [positions.get(names.stored_name(name)) for name in _regression_inputs(job.parts)]
+
+    is_as_large = stored.shape == job.shape and stored.state_size == job.optimizer.state_width(
+        job.size
+    )
+    if is_as_large and sources == [*range(len(inputs))]:
+        return None
+    return _RegressionMove(cast("StackedRegression", job.optimizer), len(inputs), sources)
+
+
+def _regression_inputs(axes: Sequence[Parts | None]) -> list[str]:
+    """Return the names of a regression's inputs, whose rows lie between its fixed terms and its stumps."""
+    if not axes or axes[0] is None:
+        return []
+    return [name for name, _ in axes[0][1:-1]]
+
+
+def _axis_mappings(
+    stored: DenseDescription, job: DenseSpec | DenseDescription, names: PartNames
+) -> list[AxisMatch] | None:
+    """Return the index mapping of each axis, or None if the variable cannot be adapted."""
+    if len(stored.shape) != len(job.shape):
+        return None
+    axes = []
+    whole = (None,) * len(job.shape)
+    for extent_before, extent, before, parts in zip(
+        stored.shape, job.shape, stored.parts or whole, job.parts or whole, strict=True
+    ):
+        if before is None or parts is None:
+            if extent_before != extent:
+                return None
+            axes.append(AxisMatch(np.arange(extent), np.arange(extent)))
+            continue
+        axis = _match_axis(before, parts, names)
+        if axis is None:
+            return None
+        axes.append(axis)
+    return axes
+
+
+def _match_axis(stored: Parts, job: Parts, names: PartNames) -> AxisMatch | None:
+    """Return the new and old indexes of the features in both layouts, or None if incompatible."""
+    before = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
+    into, out_of = [], []
+    for name, begin, extent in _with_start_offsets(job):
+        old = names.stored_name(name)
+        if old is None or old not in before:
+            continue
+        old_begin, old_extent = before[old]
+        if extent != old_extent:
+            return None
+        into.append(np.arange(begin, begin + extent))
+        out_of.append(np.arange(old_begin, old_begin + extent))
+    if not into:
+        return None
+    return AxisMatch(np.concatenate(into), np.concatenate(out_of))
+
+
+def _with_start_offsets(parts: Parts) -> Iterator[tuple[str, int, int]]:
+    begin = 0
+    for name, extent in parts:
+        yield name, begin, extent
+        begin += extent
+
+
+def _is_identity_mapping(extent_before: int, extent: int, axis: AxisMatch) -> bool:
+    every = np.arange(extent)
+    return extent_before == extent and all(np.array_equal(side, every) for side in axis)
+
+
+def _states_per_weight(spec: DenseSpec) -> int:
+    return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
+
+
+def _weights_and_state_views(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
+    """Return the weights and each per-weight optimizer state, as views with the same shape."""
+    # Imported lazily, because loading its kernels is too slow for offline commands.
+    from trilith.ps.optimizers import QuantileSketch
+
+    weights, states = variable.weights, _states_per_weight(spec)
+    if isinstance(spec.optimizer, QuantileSketch):  # its state is stored row by row
+        return [weights, *np.moveaxis(variable.state.reshape(*weights.shape, states), -1, 0)]
+    kept = variable.state[: states * weights.size].reshape(states, *weights.shape)
+    return [weights, *kept]

@@ -1,0 +1,257 @@
+"""Convert a checkpoint's contents for a job whose configuration has changed.
+
+Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
+adapted (ps.store.changes.dense_fit) and split again across shards (ps.dense.slices). Old tables are migrated
+(ps.store.changes.migration). Before dense variables are adapted, they and the rows follow their labels (ps.store.changes.label_plan).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ps.dense.slices import join_deltas, split_deltas, variable_name
+from trilith.ps.features import feature_differences
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.store.changes.compatibility import (
+    dropped_raw_id_slots,
+    dropped_regressions,
+    expand_reset_names,
+    scorer_tables,
+)
+from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
+from trilith.ps.store.changes.label_plan import plan_labels
+from trilith.ps.store.changes.migration import migrate_table, pad_rows
+from trilith.ps.store.changes.module_change import module_change
+from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.rows import select_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+
+    from trilith.ps.block.block import Block, DenseDelta, TableDelta
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.changes.label_fit import LabelFit
+    from trilith.ps.store.changes.label_plan import LabelPlan
+    from trilith.ps.store.description import ModelDescription
+    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.table.spec import TableSpec
+
+_SLOT_SHIFT = np.uint64(48)
+
+
+class ResetFilter:
+    """A checkpoint filter that drops the named tables, features and dense variables, and adapts the rest."""
+
+    def __init__(
+        self,
+        names: Collection[str] = (),
+        fit: DenseFit | None = None,
+        *,
+        sliced: Collection[str] | None = None,
+        reslices: bool = False,
+        widths: Mapping[str, int] | None = None,
+        renewed: Iterable[TableSpec] = (),
+        seed: int = 0,
+        labels: LabelFit | None = None,
+    ) -> None:
+        """Create a filter that drops the tables, slots and dense variables in `names`.
+
+        sliced: The dense variables that the job splits across shards, by default the same as in the
+            checkpoint.
+        reslices: Whether dense weights move between shards. If so, use convert_headers() to get the dense variables.
+        widths: The new width of each migrated table.
+        renewed: The tables that keep their IDs, with the initial rows for `seed`.
+        labels: The conversion to the job's labels, if they have changed. It needs `reslices`.
+        """
+        self._names = frozenset(names)
+        self._fit = fit
+        self._labels = labels
+        self._widths = widths or {}
+        self._sliced = sliced
+        self._renewed, self._seed = {table.name: table for table in renewed}, seed
+        self.reslices = reslices
+        self._slots: dict[str, list[int]] = {}
+        for name in sorted(self._names):
+            table, _, slot = name.rpartition(".")
+            if table and slot.isdecimal() and int(slot) < 1 << 16:
+                self._slots.setdefault(table, []).append(int(slot))
+
+    def __contains__(self, name: object) -> bool:
+        """Return whether a whole table or dense variable is reset."""
+        return name in self._names
+
+    @property
+    def changes_anything(self) -> bool:
+        """Whether this filter drops or converts anything when a checkpoint is loaded."""
+        is_fitted = self._fit is not None and bool(self._fit.changed_variables)
+        return bool(self._names or self._widths or self._renewed) or is_fitted or self.reslices
+
+    @property
+    def converted_variables(self) -> frozenset[str]:
+        """The job's dense variables that get the values of a stored variable with another name."""
+        moves = self._labels.plan.variables if self._labels else {}
+        names = frozenset(name for name, moved in moves.items() if moved.source != name)
+        if self._fit:
+            names |= self._fit.renamed_variables
+        return names - self._names
+
+    def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
+        """Return the number of weights and of optimizer state values in a table's rows after conversion."""
+        if spec := self._renewed.get(table):
+            return spec.width, spec.state_width
+        if self._labels and (moved := self._labels.plan.tables.get(table)):
+            return moved.result.width, moved.result.state_width
+        return self._widths.get(table, width), state_width
+
+    def convert(self, table: str, rows: TableDelta) -> TableDelta:
+        """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
+        rows = pad_rows(rows, self._widths.get(table, 0))
+        if self._labels:
+            rows = self._labels.convert_rows(table, rows)
+        if spec := self._renewed.get(table):
+            # Imported lazily, because loading their kernels is too slow for offline commands.
+            from trilith.ps.optimizers.initial_state import initial_state
+            from trilith.ps.table.table import Table
+
+            weights = Table(spec, seed=self._seed).pull(rows.fids)
+            rows = replace(rows, weights=weights, state=initial_state(spec.optimizer, weights))
+        slots = self._slots.get(table)
+        if slots is None:
+            return rows
+        kept, removed = (
+            ~np.isin(fids >> _SLOT_SHIFT, np.array(slots, dtype=np.uint64))
+            for fids in (rows.fids, rows.removed)
+        )
+        return rows if kept.all() and removed.all() else select_rows(rows, kept, removed)
+
+    def filter_pieces(
+        self, pieces: Iterable[tuple[str, TableDelta]]
+    ) -> Iterable[tuple[str, TableDelta]]:
+        """Convert (table, rows) pairs, and drop those of reset tables."""
+        return ((name, self.convert(name, rows)) for name, rows in pieces if name not in self)
+
+    def filter_block(self, block: Block) -> Block:
+        """Return checkpoint data without the tables, features and dense variables that are being reset."""
+        if not self.changes_anything:
+            return block
+        return replace(
+            block,
+            tables=dict(self.filter_pieces(block.tables.items())),
+            dense=self._convert_dense(block.dense),
+            filters={n: lines for n, lines in block.filters.items() if n not in self},
+            counters={n: counter for n, counter in block.counters.items() if n not in self},
+        )
+
+    def _convert_dense(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+        if self._labels:
+            stored = self._labels.convert_dense(stored)
+        dense = {key: value for key, value in stored.items() if variable_name(key) not in self}
+        return self._fit.convert(dense) if self._fit and dense else dense
+
+    def convert_headers(
+        self, stored: Sequence[Block], manifest: Manifest, shards: int
+    ) -> list[Block]:
+        """Convert the per-shard headers of a checkpoint, splitting large dense variables `shards` ways.
+
+        The first returned header holds all dense variables and slices.
+        """
+        if not stored:
+            return []
+        sliced = _sliced_variables(manifest.description) if self._sliced is None else self._sliced
+        whole = join_deltas(
+            {key: delta for header in stored for key, delta in header.dense.items()}
+        )
+        first = self.filter_block(replace(stored[0], dense=whole))
+        return [
+            replace(first, dense=split_deltas(first.dense, sliced, shards)),
+            *(self.filter_block(replace(header, dense={})) for header in stored[1:]),
+        ]
+
+
+NO_RESET = ResetFilter()
+
+
+def build_reset_filter(
+    manifest: Manifest,
+    specs: Sequence[ShardSpec],
+    reset: Collection[str] = (),
+    *,
+    resumes: bool = False,
+) -> ResetFilter:
+    """Build the filter that converts a checkpoint for these shards of a job.
+
+    reset: The features, tables, slots (TABLE.SLOT) and dense variables that start empty.
+    resumes: Whether the reset tables of a feed's scorer keep the IDs of unchanged features.
+    """
+    stored = manifest.description
+    if not specs:
+        return ResetFilter(expand_reset_names(stored, reset))
+    names = PartNames(stored.features, specs[0].features, reset)
+    dropped = expand_reset_names(stored, reset)
+    job = describe_model(specs)
+    renewed, seed = [], specs[0].seed
+    if resumes and (tables := scorer_tables(stored, job) & dropped):
+        changed = feature_differences(stored.features or (), job.features or ())
+        same = {f.reset_name for f in job.features or () if f.in_use and f.name not in changed}
+        slots = {f"{name}.{slot}" for name in tables for slot in stored.tables[name].slots}
+        dropped = (dropped - tables) | (slots - same)
+        renewed = [table for table in specs[0].tables if table.name in tables]
+    kept = {
+        policy.slot
+        for table in specs[0].tables
+        if filter_name_tables([table.name])
+        for policy in table.slots
+    }
+    dropped |= dropped_raw_id_slots(stored, dropped, kept)
+    if not kept:
+        dropped |= {*filter_name_tables(stored.tables)}
+
+    plan = plan_labels(stored, job, reset)
+    labels = _label_fit(plan, specs)
+    dropped |= dropped_regressions(plan.result, job)
+
+    change = module_change(stored, describe_model(specs[:1]), reset)
+    fit = DenseFit(plan.result, specs, names, change)
+    before = _sliced_variables(stored)
+    now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
+    moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
+    needs_all_variables = change.moves or change.replaced or labels or fit.changes_regressions
+    reslices = bool((len(manifest.shards) > 1 and moved) or needs_all_variables)
+    widths = {
+        name: new.width
+        for name, table in stored.tables.items()
+        if (new := migrate_table(name, table)).width != table.width
+    }
+    return ResetFilter(
+        dropped,
+        fit,
+        sliced=now,
+        reslices=reslices,
+        widths=widths,
+        renewed=renewed,
+        seed=seed,
+        labels=labels,
+    )
+
+
+def _label_fit(plan: LabelPlan, specs: Sequence[ShardSpec]) -> LabelFit | None:
+    if not (plan.variables or plan.replaced or plan.tables):
+        return None
+    # Imported lazily, because loading its kernels is too slow for offline commands.
+    from trilith.ps.store.changes.label_fit import LabelFit
+
+    return LabelFit(plan, specs)
+
+
+def _sliced_variables(description: ModelDescription) -> set[str]:
+    return {name for name, variable in description.dense.items() if variable.sliced}
+
+
+def resettable_names(description: ModelDescription) -> set[str]:
+    """Return the names of all of a model's features, tables, slots and dense variables."""
+    slots = {f"{name}.{slot}" for name, table in description.tables.items() for slot in table.slots}
+    features = {feature.name for feature in description.features or ()}
+    return {*features, *description.tables, *slots, *description.dense}

@@ -1,0 +1,277 @@
+"""Warm-start a new model from another model's checkpoint.
+
+Weights are copied per feature, with their optimizer state if the optimizer is the same. Incompatible parts
+are reset and reported. Stream state (positions, clocks, statistics and admission counts) is copied only for a
+job that resumes the same stream.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from trilith.ps.block.block import DenseDelta
+from trilith.ps.features import feature_differences, prefix_feature_names
+from trilith.ps.state.label_counts import PAIRS
+from trilith.ps.state.names import filter_name_tables
+from trilith.ps.store.changes.compatibility import dropped_regressions, expand_reset_names
+from trilith.ps.store.changes.dense_fit import REGRESSION, PartNames, can_adapt_dense
+from trilith.ps.store.changes.label_change import describe_label_changes, renamed_inputs
+from trilith.ps.store.changes.label_plan import plan_labels
+from trilith.ps.store.changes.migration import migrate_dense_description
+from trilith.ps.store.changes.module_change import module_change
+from trilith.ps.store.changes.reset_filter import ResetFilter, build_reset_filter
+from trilith.ps.store.description import describe_model
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.ps.block.block import Block, TableDelta
+    from trilith.ps.optimizers import Optimizer
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.description import ModelDescription
+    from trilith.ps.store.manifest import Manifest
+
+_ONLY_THE_RANKER = (
+    "of a recommender, only the ranker is copied; lists, histories and attributes are rebuilt from the "
+    "new job's stream, so include past events in it"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class TransferDifferences:
+    """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
+
+    left_out: Stored parts that the job does not have. restarted: Parts that the job resets, with the reasons.
+    new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
+    changed: Messages about slots whose rows are copied although their TTL or admission differs, and other notes.
+    """
+
+    left_out: tuple[str, ...] = ()
+    restarted: Mapping[str, str] = field(default_factory=dict)
+    new_state: Mapping[str, str] = field(default_factory=dict)
+    changed: tuple[str, ...] = ()
+
+    @property
+    def reset_model_parts(self) -> frozenset[str]:
+        """The names of the model parts that a warm start does not copy at all."""
+        return frozenset(self.left_out) | self.restarted.keys()
+
+    def messages(self) -> list[str]:
+        """Return a message for each model part that a warm start cannot copy unchanged."""
+        lines = [f"reset: {name}: {how}" for name, how in sorted(self.restarted.items())]
+        lines += [
+            f"optimizer state reset: {name}: {how}" for name, how in sorted(self.new_state.items())
+        ]
+        if self.left_out:
+            lines.append(
+                f"not copied, because the job does not have them: {', '.join(self.left_out)}"
+            )
+        return [*lines, *self.changed]
+
+
+def transfer_differences(
+    stored: ModelDescription,
+    job: ModelDescription,
+    reset: Collection[str],
+    *,
+    resumes: bool = False,
+) -> TransferDifferences:
+    """Find the parts of a stored model that do not fit the job, other than those in `reset`.
+
+    job: The job's description, with its features assigned to the store's slots.
+    """
+    restarted: dict[str, str] = {}
+    left_out: list[str] = []
+    if stored.features is not None and job.features is not None:
+        restarted |= feature_differences(stored.features, job.features, reset)
+        in_job = {feature.name for feature in job.features if feature.in_use}
+        in_job |= set(renamed_inputs(stored, job).values())
+        rows = {feature.reset_name for feature in job.features if feature.in_use}
+        left_out += [
+            feature.name
+            for feature in stored.features
+            if feature.name not in in_job
+            and not resumes  # a resumed job keeps the slots of its removed features
+            and (feature.reset_name is None or feature.reset_name not in rows)
+        ]
+    relabeled = plan_labels(stored, job, reset).result
+    for name, table in relabeled.tables.items():
+        if name in stored.state_tables and not resumes:
+            continue
+        now = job.tables.get(name)
+        if now is None:
+            left_out.append(name)
+        elif now.width != table.width:
+            restarted[name] = (
+                f"a row has {now.width} weights in the job, {table.width} in the store"
+            )
+        else:
+            gone = expand_reset_names(stored, {*left_out, *restarted, *reset})
+            left_out += [
+                f"{name}.{slot}"
+                for slot in sorted(table.slots.keys() - now.slots.keys())
+                if f"{name}.{slot}" not in gone
+            ]
+    names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
+    change = module_change(stored, job, {*reset, *restarted})
+    restarted |= change.unfit
+    for name, variable in relabeled.dense.items():
+        if name in change.replaced:
+            continue
+        if name not in job.dense:
+            left_out.append(name)
+        elif not can_adapt_dense(variable, job.dense[name], names):
+            shapes = (
+                f"{list(job.dense[name].shape)} in the job, {list(variable.shape)} in the store"
+            )
+            restarted[name] = f"its inputs or its shape have changed: {shapes}"
+    done = {*reset, *left_out, *restarted}
+    notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables and not resumes else ()
+    changes = (*describe_label_changes(stored, job), *change.notes)
+    return TransferDifferences(
+        tuple(name for name in dict.fromkeys(left_out) if name not in reset),
+        {name: how for name, how in restarted.items() if name not in reset},
+        _optimizer_changes(relabeled, job, done),
+        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes + changes,
+    )
+
+
+def _optimizer_changes(
+    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
+) -> dict[str, str]:
+    dense = {
+        name: migrate_dense_description(name, variable) for name, variable in stored.dense.items()
+    }
+    pairs = {
+        name: (entry.optimizer, of[name].optimizer)
+        for before, of in ((stored.tables, job.tables), (dense, job.dense))
+        for name, entry in before.items()
+        if name in of and name not in reset and name not in stored.state_tables
+    }
+    return {
+        name: f"the optimizer is {now} in the job, {before} in the store"
+        for name, (before, now) in pairs.items()
+        if before != now
+    }
+
+
+def _changed_slots(
+    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
+) -> tuple[str, ...]:
+    described = {
+        name: prefix_feature_names(job.features, name, table.slots)
+        for name, table in job.tables.items()
+    }
+    return tuple(
+        f"changed settings for {described[name][slot]}; previously {settings}"
+        for name, table in sorted(stored.tables.items())
+        if name in job.tables and name not in stored.state_tables and name not in reset
+        for slot, settings in sorted(table.slots.items())
+        if f"{name}.{slot}" not in reset and job.tables[name].slots.get(slot, settings) != settings
+    )
+
+
+def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> bool:
+    """Return whether the job keeps the stacked regression, which would predict nonsense without its pair counts."""
+    before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
+    if before is None or now is None or before.width != now.width:
+        return False
+    return not dropped_regressions(stored, job) - {"floor"}
+
+
+def _removed_features(stored: ModelDescription, job: ModelDescription) -> set[str]:
+    """Return the features and counts that only the stored model has, unless another feature takes their slot."""
+    names = {feature.name for feature in job.features or ()}
+    slots = {feature.slot for feature in job.features or ()} - {None}
+    return {
+        old.name for old in stored.features or () if old.name not in names and old.slot not in slots
+    }
+
+
+class TransferFilter(ResetFilter):
+    """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        specs: Sequence[ShardSpec],
+        reset: Collection[str],
+        *,
+        resumes: bool = False,
+    ) -> None:
+        super().__init__(
+            sliced={variable.name for variable in specs[0].dense if variable.held is not None}
+        )
+        self._model = specs[0].model
+        self._resumes = resumes
+        state = frozenset[str]() if resumes else manifest.description.state_tables
+        self._excluded_tables = state.difference(filter_name_tables(state))
+        job = describe_model(specs)
+
+        stored = plan_labels(manifest.description, job, reset).result
+        dropped = set(reset)
+        if PAIRS in self._excluded_tables:
+            only_removes = dropped <= _removed_features(stored, job)
+            if only_removes and _can_keep_stacked_model(stored, job):
+                self._excluded_tables -= {PAIRS}
+                unused = stored.tables[PAIRS].slots.keys() - job.tables[PAIRS].slots.keys()
+                dropped |= {f"{PAIRS}.{slot}" for slot in unused}
+            else:
+                dropped |= {
+                    name for name, old in stored.dense.items() if old.optimizer == REGRESSION
+                }
+        self._reset_filter = build_reset_filter(manifest, specs, dropped)
+
+        renewed = transfer_differences(manifest.description, job, reset).new_state
+        self._optimizers: dict[str, Optimizer] = {}
+        for spec in specs:
+            self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in renewed}
+            self._optimizers |= {d.name: d.optimizer for d in spec.dense if d.name in renewed}
+
+    def __contains__(self, name: object) -> bool:
+        """Return whether a warm start skips this table or dense variable."""
+        return name in self._excluded_tables or name in self._reset_filter
+
+    def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
+        width, state_width = self._reset_filter.converted_widths(table, width, state_width)
+        optimizer = self._optimizers.get(table)
+        return width, state_width if optimizer is None else optimizer.state_width(width)
+
+    def convert(self, table: str, rows: TableDelta) -> TableDelta:
+        kept, optimizer = self._reset_filter.convert(table, rows), self._optimizers.get(table)
+        if optimizer is None:
+            return kept
+        # Imported lazily, because loading its kernels is too slow for offline commands.
+        from trilith.ps.optimizers.initial_state import initial_state
+
+        return replace(kept, state=initial_state(optimizer, kept.weights))
+
+    def filter_block(self, block: Block) -> Block:
+        """Adapt saved shard data to the new model, dropping stream state such as offsets and ID counts."""
+        dense = {
+            name: self._reset_optimizer_state(name, value) for name, value in block.dense.items()
+        }
+        kept = self._reset_filter.filter_block(replace(block, dense=dense, tables={}))
+        return replace(
+            kept,
+            model=self._model,
+            tables={n: self.convert(n, rows) for n, rows in block.tables.items() if n not in self},
+            event_ts_us=kept.event_ts_us if self._resumes else 0,
+            ingest_us=None,
+            filters=kept.filters if self._resumes else {},
+            counters={},
+            owners={},
+            positions={},
+            examples=0,
+            pushes_applied=0,
+            pushes_repeated=0,
+        )
+
+    def _reset_optimizer_state(self, name: str, value: DenseDelta) -> DenseDelta:
+        optimizer = self._optimizers.get(name)
+        if optimizer is None:
+            return value
+        from trilith.ps.optimizers.initial_state import initial_state
+
+        return DenseDelta(value.weights, initial_state(optimizer, value.weights.reshape(1, -1))[0])

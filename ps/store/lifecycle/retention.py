@@ -1,0 +1,318 @@
+"""Apply the retention policy: choose the checkpoints and files to delete, and delete them crash-safely."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING
+
+from trilith.base.crash_points import crash_point
+from trilith.base.errors import CorruptFileError, StoreError
+from trilith.ps.store.inventory import ReachableFiles, age_sort_key, newest_first
+from trilith.ps.store.lifecycle.age import ages_from_times
+from trilith.ps.store.lifecycle.size_limit import fit_to_size_limit, reachable_files
+from trilith.ps.store.names import (
+    BASES,
+    BLOCKS,
+    LEASES,
+    MANIFESTS,
+    RECENT_EXAMPLES,
+    RETIRED,
+    base_name,
+    block_end_version,
+    block_name,
+    lease_name,
+    manifest_name,
+    retired_offset_files,
+)
+from trilith.ps.store.settings import KeepSection
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.store.catalog import CheckpointCatalog
+    from trilith.ps.store.inventory import Inventory
+    from trilith.ps.store.lifecycle.age import CheckpointAges
+    from trilith.ps.store.location import FileInfo, Location
+    from trilith.ps.store.manifest import Manifest, ShardChain
+
+_MICROSECONDS = 1_000_000
+# Only the newest lease matters. The others record recent writers.
+_LEASES_KEPT = 8
+# The longest gap between older checkpoints, as a fraction of the history. Each can cost a copy of the model.
+_LONGEST_GAP = 1 / 4
+
+
+@dataclass(frozen=True, slots=True)
+class PrunePlan:
+    """The checkpoints (oldest first) and files that pruning deletes from a checkpoint store.
+
+    files: The snapshot and incremental files that are no longer needed. bytes: Their total size.
+    leftovers: Old corrupt manifests, old lock records and abandoned files. prune() sets their leftover_bytes.
+    doubtful: The number of checkpoints that look too old but are kept, because their age is uncertain.
+    """
+
+    checkpoints: tuple[Cursor, ...] = ()
+    files: tuple[str, ...] = ()
+    leftovers: tuple[str, ...] = ()
+    bytes: int = 0
+    leftover_bytes: int = 0
+    doubtful: int = 0
+
+
+def plan_pruning(
+    inventory: Inventory,
+    limits: KeepSection,
+    *,
+    now_us: int,
+    pinned: Collection[Cursor] = (),
+    chains: Sequence[ShardChain] = (),
+    writing_since: int | None = None,
+    unfinished: Collection[str] = (),
+    ages: CheckpointAges | None = None,
+) -> PrunePlan:
+    """Return the checkpoints and files that the retention policy would delete.
+
+    The newest checkpoint and named snapshots always stay, and count toward the limits. Raises StoreError or
+    CorruptFileError if a snapshot is corrupt or a manifest has another format version.
+
+    ages: Checkpoint ages as the running job measured them. If None, use timestamps unless the clock changed.
+    pinned: Further checkpoints to keep, such as the one that a job was restored from.
+    chains: The running job's current files, which are kept even if no checkpoint references them.
+    writing_since: The running job's first fencing token, by default the newest. unfinished: Temporary files.
+    """
+    _reject_foreign_files(inventory)
+    newest = inventory.newest_manifest
+    if newest is None:
+        return PrunePlan()
+    pinned = {*inventory.pins.values(), *inventory.manifests.keys() & set(pinned)}
+    order = [inventory.manifests[at] for at in newest_first(inventory.manifests)]
+    if ages is not None:
+        ages.drop_missing(order)
+    too_old = _certainly_expired(order, limits.age_s, now_us, ages)
+    kept, reachable = _select_retained(inventory, limits, too_old, pinned)
+    if limits.copies is not None:
+        history_of = partial(_thin_out_checkpoints, history_s=limits.history_s)
+        kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
+        reachable = reachable_files(inventory, kept)
+    gone = [at for at in inventory.manifests if at not in kept and at in inventory.manifest_files]
+    reachable.add(chains)
+    own = max((newest.at.generation, *inventory.fencing_tokens))
+    files = _unreachable_files(
+        inventory, newest, reachable, own if writing_since is None else writing_since
+    )
+    return PrunePlan(
+        checkpoints=tuple(reversed(newest_first(gone))),
+        files=tuple(name for name, _ in files),
+        leftovers=(
+            *(manifest_name(at) for at in _old_damaged_checkpoints(inventory, kept)),
+            *(lease_name(generation) for generation in inventory.fencing_tokens[:-_LEASES_KEPT]),
+            *(
+                name
+                for name in unfinished
+                if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED, RECENT_EXAMPLES))
+            ),
+        ),
+        bytes=sum(size for _, size in files),
+        doubtful=len((_possibly_expired(order, limits.age_s, now_us) - too_old) & kept - pinned),
+    )
+
+
+def prune(
+    catalog: CheckpointCatalog,
+    limits: KeepSection,
+    *,
+    now_us: int,
+    pinned: Collection[Cursor] = (),
+    chains: Sequence[ShardChain] = (),
+    writing_since: int | None = None,
+    ages: CheckpointAges | None = None,
+    dry_run: bool = False,
+    unused: Callable[[tuple[Cursor, ...]], tuple[Cursor, ...]] = lambda planned: planned,
+) -> PrunePlan:
+    """Delete the checkpoints and files beyond the limits. Only the lease holder may call this.
+
+    1. List the store and make a plan.
+    2. Delete the manifests of the dropped checkpoints.
+    3. List the store again, because checkpoints and snapshots made meanwhile need files too.
+    4. Delete the blocks and bases that no remaining checkpoint needs.
+    5. Delete leftovers.
+
+    A crash leaves only intact checkpoints and unneeded files, which the next run deletes. Returns what was
+    deleted, or would be with dry_run. Raises the errors of plan_pruning(), and StoreUnavailableError.
+
+    unused: Given the checkpoints that the plan drops, returns those that no operation is using.
+    """
+    location = catalog.location
+    unfinished = location.list_unfinished()
+    crash_point("prune.plan")
+    planned = plan_pruning(
+        catalog.take_inventory(),
+        limits,
+        now_us=now_us,
+        pinned=pinned,
+        chains=chains,
+        writing_since=writing_since,
+        unfinished=[info.name for info in unfinished],
+        ages=ages,
+    )
+    planned = replace(planned, leftover_bytes=_total_bytes(planned.leftovers, location, unfinished))
+    if dry_run:
+        return planned
+    crash_point("prune.delete_manifests")
+    planned = replace(planned, checkpoints=unused(planned.checkpoints))
+    location.delete([manifest_name(at) for at in planned.checkpoints])
+    crash_point("prune.plan_again")
+    inventory = catalog.take_inventory()
+    left = plan_pruning(
+        inventory,
+        KeepSection.only(),
+        now_us=now_us,
+        chains=chains,
+        writing_since=writing_since,
+    )
+    crash_point("prune.delete_files")
+    location.delete(left.files)
+    crash_point("prune.delete_leftovers")
+    location.delete([*planned.leftovers, *_unused_offset_files(location, inventory)])
+    return replace(planned, files=left.files, bytes=left.bytes)
+
+
+def _unused_offset_files(location: Location, inventory: Inventory) -> list[str]:
+    """Return the files of retired offsets that no checkpoint needs. A newer one may be about to be used."""
+    used = {
+        name
+        for manifest in inventory.manifests.values()
+        for name in retired_offset_files(manifest.positions)
+    }
+    names = {info.name for info in location.list(RETIRED)} if used else set()
+    return sorted(name for name in names - used if name < max(used))
+
+
+def _total_bytes(names: Sequence[str], location: Location, unfinished: Sequence[FileInfo]) -> int:
+    if not names:
+        return 0
+    listed = [*unfinished, *location.list(MANIFESTS), *location.list(LEASES)]
+    sizes = {info.name: info.size for info in listed}
+    return sum(sizes.get(name, 0) for name in names)
+
+
+def _reject_foreign_files(inventory: Inventory) -> None:
+    for name in sorted(inventory.foreign):
+        raise StoreError(
+            f"{inventory.faults[name]}; nothing was deleted, because that checkpoint may need any file"
+        )
+    for name in sorted(inventory.snapshot_files):
+        if name in inventory.faults:
+            raise CorruptFileError(
+                name,
+                f"{inventory.faults[name]}; nothing was deleted, because this snapshot may keep any "
+                "checkpoint. Delete the snapshot, and create it again if its checkpoint still exists",
+            )
+
+
+def _certainly_expired(
+    order: Sequence[Manifest], limit_s: float | None, now_us: int, ages: CheckpointAges | None
+) -> set[Cursor]:
+    """Return the checkpoints that are certainly older than the age limit."""
+    if limit_s is None:
+        return set()
+    found = ages_from_times(order, now_us) if ages is None else ages.ages(order, limit_s)
+    return {at for at, age_s in (found or {}).items() if age_s > limit_s}
+
+
+def _possibly_expired(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
+    """Return the checkpoints whose timestamps are older than the limit or in the future."""
+    if limit_s is None:
+        return set()
+    limit_us = limit_s * _MICROSECONDS
+    return {
+        manifest.at for manifest in order[1:] if not 0 <= now_us - manifest.created_us <= limit_us
+    }
+
+
+def _select_retained(
+    inventory: Inventory, limits: KeepSection, too_old: set[Cursor], pinned: set[Cursor]
+) -> tuple[set[Cursor], ReachableFiles]:
+    """Return the checkpoints to keep and the files that they need."""
+    reachable = ReachableFiles(inventory)
+    kept: set[Cursor] = set()
+
+    def keep(at: Cursor) -> None:
+        kept.add(at)
+        reachable.add(inventory.manifests[at].shards)
+
+    order = newest_first(inventory.manifests)
+    for at in sorted({*order[:1], *pinned}, key=age_sort_key, reverse=True):
+        keep(at)
+    history = _thin_out_checkpoints([inventory.manifests[at] for at in order], limits.history_s)
+    for rank, at in enumerate(order):
+        if at in kept:
+            continue
+        manifest = inventory.manifests[at]
+        if limits.checkpoints is not None and rank >= limits.checkpoints and at not in history:
+            continue
+        if at in too_old:
+            continue
+        if (
+            limits.bytes is not None
+            and reachable.bytes + reachable.added_bytes(manifest) > limits.bytes
+        ):
+            break
+        keep(at)
+    return kept, reachable
+
+
+def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
+    """Thin out checkpoints, given newest first, so that no gap is longer than the age of its newer end.
+
+    Ages are sums of gaps. Downtime or a clock jump counts as one longest gap, so it cannot expire the history.
+    """
+    if history_s is None:
+        return set()
+    history_us = history_s * _MICROSECONDS
+    longest_us = int(history_us * _LONGEST_GAP)
+    gaps_us = (newer.created_us - older.created_us for newer, older in pairwise(order))
+    ages_us = [0, *accumulate(min(max(gap_us, 0), longest_us) for gap_us in gaps_us)]
+    ranks = [min(sum(age_us < history_us for age_us in ages_us), len(order) - 1)]
+    for rank in range(ranks[0] - 1, 0, -1):
+        if ages_us[ranks[-1]] - ages_us[rank - 1] > min(ages_us[rank - 1], longest_us):
+            ranks.append(rank)
+    return {order[rank].at for rank in ranks}
+
+
+def _unreachable_files(
+    inventory: Inventory, newest: Manifest, reachable: ReachableFiles, own: int
+) -> list[tuple[str, int]]:
+    """Return the name and size of each data file that no kept or upcoming checkpoint needs.
+
+    own: The running job's first fencing token. Its files that are newer than the last checkpoint are kept.
+    """
+    chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
+
+    def is_in_next_checkpoint(at: Cursor) -> bool:
+        return at.epoch > newest.at.epoch and at.generation >= own
+
+    files = [
+        (block_name(shard, at), size)
+        for (shard, at), size in sorted(inventory.blocks.items())
+        if (shard, at) not in reachable.blocks
+        and not is_in_next_checkpoint(at)
+        and block_end_version(at) not in chains.get(shard, ())
+    ]
+    files += [
+        (base_name(shard, at), size)
+        for (shard, at), size in sorted(inventory.bases.items())
+        if (shard, at) not in reachable.bases
+        and not is_in_next_checkpoint(at)
+        and at not in chains.get(shard, ())
+    ]
+    return files
+
+
+def _old_damaged_checkpoints(inventory: Inventory, kept: set[Cursor]) -> list[Cursor]:
+    oldest = min(map(age_sort_key, kept))
+    damaged = (at for at in inventory.manifest_files if manifest_name(at) in inventory.faults)
+    return [at for at in damaged if age_sort_key(at) < oldest]

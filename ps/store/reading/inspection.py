@@ -1,0 +1,285 @@
+"""Inspect a feature ID or a slot in a checkpoint, without a running job or any kernels."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import UnknownTableError
+from trilith.ps.block.row_order import row_sort_key, top_row_indexes
+from trilith.ps.features import prefix_feature_names
+from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
+from trilith.ps.status import InspectedRow, InspectedSlot
+from trilith.ps.store.description import parse_slot_ttl
+from trilith.ps.store.formats.rows import mix64, row_buckets
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.ps.block.block import FilterDelta, TableDelta
+    from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.store.description import TableDescription
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
+
+# Copied from ps.kernels.sketch. A test checks that they match.
+_APART = 0xD6E8FEB86659FD93
+_LOW_32 = 0xFFFFFFFF
+_HEADER_BYTES = 8
+_HALF_BYTES = 28
+_GROUPS = 4
+_NARROW_GROUP = 7
+_WIDE_GROUP = 3
+
+
+def estimate_occurrences(state: FilterDelta, fid: int) -> int:
+    """Estimate a feature ID's recent occurrences from a saved admission filter."""
+    mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
+    line = mixed & _LOW_32 & (state.total_lines - 1)
+    at = int(np.searchsorted(state.lines, line))
+    if at == state.lines.size or state.lines[at] != line:
+        return 0
+    cells = np.ascontiguousarray(state.cells[at])
+    behind = state.period - int(cells[:_HEADER_BYTES].view("<i8")[0])
+    if behind > 1:
+        return 0
+    counts: list[int] = cells[_HEADER_BYTES:].view("<u2" if state.wide else "u1").tolist()
+    half = _HALF_BYTES // (2 if state.wide else 1)
+    group = _WIDE_GROUP if state.wide else _NARROW_GROUP
+    choice = mixed >> 32
+    places = [n * group + ((choice >> 8 * n & 0xFF) * group >> 8) for n in range(_GROUPS)]
+    this = min(counts[place] for place in places)
+    # A line one period behind has counts of the previous period only.
+    return this if behind == 1 else this + min(counts[half + place] for place in places)
+
+
+_SLOT_BITS = 48
+_MICROSECONDS = 1_000_000
+_DEFAULT_MEMORY_BYTES = 256 << 20
+# A manifest stores a slot's settings as text (ps.store.description), which these patterns parse.
+_COUNTS = re.compile(r"\badmitted after \d+ occurrences\b")
+_ADMITS_ALL = "all admitted"
+
+
+def inspect_fid(
+    location: Location, manifest: Manifest, fid: int, table: str | None = None
+) -> list[InspectedRow]:
+    """Look up a feature ID in a checkpoint, in the named table or else in all tables that hold its feature.
+
+    Only the relevant part of the base snapshot and the later changes are read. An expired row counts as
+    absent. An absent row is reported with zero weights, or with none if they would be initialized randomly.
+    Raises UnknownTableError, and the errors of CheckpointReader.
+    """
+    reader = CheckpointReader(location, manifest)
+    bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
+    names = _matching_tables(manifest, fid >> _SLOT_BITS, table)
+    rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state_tables(manifest)))
+    found = []
+    for name in names:
+        places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
+        place = places[0] if places else None
+        found.append(_inspect_row(reader, manifest, name, fid, rows.get(name), place))
+    return _add_names_and_counters(manifest, found, rows)
+
+
+def inspect_slot(
+    location: Location,
+    manifest: Manifest,
+    slot: int,
+    table: str | None = None,
+    *,
+    rows: int = 10,
+    order: RowOrder = "seen",
+    memory_bytes: int = _DEFAULT_MEMORY_BYTES,
+) -> list[InspectedSlot]:
+    """Summarize a slot and list its first rows, in the named table or else in every table that has it.
+
+    This reads the whole checkpoint in passes of about memory_bytes. Raises the same errors as inspect_fid().
+    """
+    reader = CheckpointReader(location, manifest)
+    names = _matching_tables(manifest, slot, table)
+    counts = dict.fromkeys(names, 0)
+    seen: dict[str, list[int]] = {name: [] for name in names}
+    first: dict[str, list[InspectedRow]] = {name: [] for name in names}
+    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
+        window_rows = reader.read_rows(*window, (*names, *inspectable_state_tables(manifest)))
+        state = {
+            name: window_rows.pop(name)
+            for name in {*inspectable_state_tables(manifest)} & {*window_rows}
+        }
+        for name, stored in window_rows.items():
+            places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
+            alive = places[unexpired_mask(reader, manifest, name, slot, stored)[places]]
+            if alive.size == 0:
+                continue
+            counts[name] += alive.size
+            last_seen_s = stored.last_seen_s[alive]
+            seen[name] += [int(last_seen_s.min()), int(last_seen_s.max())]
+            found = [
+                _inspect_row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
+                for at in top_row_indexes(stored, alive, order, rows).tolist()
+            ]
+            first[name] += _add_names_and_counters(manifest, found, state)
+            first[name].sort(key=lambda row: row_sort_key(row, order))
+            del first[name][rows:]
+    return [
+        InspectedSlot(
+            table=name,
+            slot=slot,
+            settings=prefix_feature_names(
+                manifest.description.features,
+                name,
+                {slot: _slot_settings(manifest, name, slot) or "default settings"},
+            )[slot],
+            rows=counts[name],
+            oldest_seen_s=min(seen[name], default=None),
+            newest_seen_s=max(seen[name], default=None),
+            examples=first[name],
+        )
+        for name in names
+    ]
+
+
+def count_expired(
+    location: Location, manifest: Manifest, *, memory_bytes: int = _DEFAULT_MEMORY_BYTES
+) -> dict[str, int]:
+    """Count each table's expired rows by reading the whole checkpoint. Raises as CheckpointReader does."""
+    reader = CheckpointReader(location, manifest)
+    found = dict.fromkeys(embedding_tables(manifest), 0)
+    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
+        for name, stored in reader.read_rows(*window, tuple(found)).items():
+            slots = stored.fids >> np.uint64(_SLOT_BITS)
+            for slot in np.unique(slots).tolist():
+                alive = unexpired_mask(reader, manifest, name, slot, stored)
+                found[name] += int(np.count_nonzero((slots == slot) & ~alive))
+    return found
+
+
+def embedding_tables(manifest: Manifest) -> list[str]:
+    """Return the names of a checkpoint's embedding tables, sorted."""
+    return sorted(manifest.description.tables.keys() - manifest.description.state_tables)
+
+
+def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
+    """Return the merge rule of each table of statistics in a checkpoint."""
+    tables = manifest.description.tables.items()
+    return {
+        name: rule
+        for name, table in tables
+        if (rule := WindowedCounters.from_stored(table.optimizer))
+    }
+
+
+def inspectable_state_tables(manifest: Manifest) -> list[str]:
+    """Return the state tables that inspection and export show: original ID strings and counters."""
+    return [*filter_name_tables(manifest.description.tables), *counter_tables(manifest)]
+
+
+def _add_names_and_counters(
+    manifest: Manifest, rows: list[InspectedRow], tables: Mapping[str, TableDelta]
+) -> list[InspectedRow]:
+    """Add each feature ID's original string and statistics, read from `tables`, to the inspected rows."""
+    names = read_checkpoint_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
+    rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
+    now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features
+    for table, rule in counter_tables(manifest).items():
+        for at, row in enumerate(rows if table in tables else ()):
+            if len(own := tables[table].weights[tables[table].fids == row.fid]):
+                counters = decode_counters(rule, own, features, now_s)
+                rows[at] = replace(row, counted=counters.describe_row(0, now_s))
+    return rows
+
+
+def _matching_tables(manifest: Manifest, slot: int, table: str | None) -> list[str]:
+    tables = manifest.description.tables
+    if table is None:
+        return [name for name in embedding_tables(manifest) if slot in tables[name].slots]
+    if table not in tables:
+        raise UnknownTableError(table, sorted(tables))
+    return [table]
+
+
+def _slot_settings(manifest: Manifest, table: str, slot: int) -> str:
+    return manifest.description.tables[table].slots.get(slot, "")
+
+
+def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
+    return parse_slot_ttl(_slot_settings(manifest, table, slot))
+
+
+def unexpired_mask(
+    reader: CheckpointReader, manifest: Manifest, table: str, slot: int, rows: TableDelta
+) -> np.ndarray:
+    """Return a mask of a feature's rows whose TTL has not passed, by each shard's latest event time."""
+    ttl_s = _ttl_s(manifest, table, slot)
+    alive = np.ones(rows.fids.size, dtype=np.bool_)
+    if ttl_s is not None:
+        buckets = row_buckets(rows.fids)
+        for shard, (_, own) in enumerate(reader.chains):
+            here = (buckets >= own.first) & (buckets < own.end)
+            if here.any():
+                expire_s = rows.last_seen_s[here].astype(np.int64) + ttl_s
+                alive[here] = expire_s >= _clock_s(reader, shard)
+    return alive
+
+
+def _clock_s(reader: CheckpointReader, shard: int) -> int:
+    header = reader.header(shard)
+    return 0 if header is None else header.event_ts_us // _MICROSECONDS
+
+
+def _inspect_row(
+    reader: CheckpointReader,
+    manifest: Manifest,
+    table: str,
+    fid: int,
+    rows: TableDelta | None,
+    place: int | None,
+) -> InspectedRow:
+    slot = fid >> _SLOT_BITS
+    bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
+    shard = reader.shard_of(bucket)
+    header = reader.header(shard)
+    ttl_s = _ttl_s(manifest, table, slot)
+    counted = None
+    if (
+        header is not None
+        and table in header.filters
+        and _COUNTS.search(_slot_settings(manifest, table, slot))
+    ):
+        counted = estimate_occurrences(header.filters[table], fid)
+    last_seen_s = None
+    if rows is not None and place is not None:
+        last_seen_s = int(rows.last_seen_s[place])
+        if ttl_s is not None and last_seen_s + ttl_s < _clock_s(reader, shard):
+            last_seen_s = None
+    present = rows is not None and place is not None and last_seen_s is not None
+    described = manifest.description.tables[table]
+    return InspectedRow(
+        table=table,
+        fid=fid,
+        slot=slot,
+        shard=shard,
+        bucket=bucket,
+        present=present,
+        last_seen_s=last_seen_s,
+        expires_s=None if last_seen_s is None or ttl_s is None else last_seen_s + ttl_s,
+        weights=rows.weights[place].tolist()
+        if rows is not None and present
+        else _initial_weights(described, slot),
+        state=rows.state[place].tolist() if rows is not None and present else [],
+        occurrences=counted,
+    )
+
+
+def _initial_weights(described: TableDescription, slot: int) -> list[float]:
+    """Return the default weights of a feature ID that has no row, or [] if they would be random."""
+    reads_zero = described.initializer == "zeros" or (
+        _ADMITS_ALL not in described.slots.get(slot, _ADMITS_ALL)
+    )
+    return [0.0] * described.width if reads_zero else []

@@ -1,0 +1,106 @@
+"""A cache of exported ONNX graphs, which a job's servers share through its store (docs/design/pytorch.md#export).
+
+Servers write it without the store's lease. This is safe because a graph's name determines its content.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from contextlib import contextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import FileMissingError, PsError
+from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.names import GRAPHS, IDENTITY
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.ps.store.location import Location
+
+logger = logging.getLogger(__name__)
+
+EXPORT_DEADLINE_S = 600
+_POLL_S = 5
+# Each edit of a module adds files. A full cache is emptied, because running servers have their graphs in memory.
+_MOST_FILES = 64
+
+
+class StoredGraphs:
+    """The results of exports by key: a graph, or the reason that a module has none. Store errors are only logged."""
+
+    def __init__(
+        self, store: Callable[[], Location], clock: Clock, wait: Callable[[float], object]
+    ) -> None:
+        self._store, self._clock, self._wait = store, clock, wait
+
+    def read(self, key: str) -> bytes | str | None:
+        """Return a stored result, or None if it is missing or damaged."""
+        name = f"{GRAPHS}/{key}.graph"
+        with _log_store_errors(), suppress(FileMissingError):
+            match decode_record(FileKind.GRAPH, self._store().read(name), name):
+                case [stored_key, bytes() | str() as result] if stored_key == key:
+                    return result
+        return None
+
+    def read_or_export(
+        self, key: str, export: Callable[[], bytes | str], *, claims: bool = True
+    ) -> bytes | str:
+        """Return a stored result, wait for another server's export, or else export and store the result.
+
+        claims: If false, neither wait for other servers nor make them wait.
+        """
+        if (result := self.read(key)) is not None:
+            return result
+        with self._claim(key) if claims else nullcontext():
+            if (result := self.read(key)) is None:
+                result = export()
+                with _log_store_errors():
+                    store = self._existing_store()
+                    if len(files := store.list(GRAPHS)) > _MOST_FILES:
+                        store.delete(file.name for file in files)
+                    record = encode_record(FileKind.GRAPH, [key, result])
+                    store.write(f"{GRAPHS}/{key}.graph", [record])
+        return result
+
+    @contextmanager
+    def _claim(self, key: str) -> Iterator[None]:
+        """Wait until no other server exports a graph, and keep the others waiting within the context.
+
+        A claim is named after the current period, and expires with the next, so a dead server blocks nobody for good.
+        """
+        claim = None
+        with _log_store_errors():
+            for _ in range(3 * EXPORT_DEADLINE_S // _POLL_S):
+                store = self._existing_store()
+                period = self._clock.now_us() // (EXPORT_DEADLINE_S * 1_000_000)
+                names = [f"{GRAPHS}/{key}.{number}.claim" for number in (period, period - 1)]
+                is_free = all(file.name not in names for file in store.list(GRAPHS))
+                if is_free and store.create(names[0], uuid.uuid4().bytes):
+                    claim = names[0]
+                    break
+                self._wait(_POLL_S)
+        try:
+            yield
+        finally:
+            if claim is not None:
+                with _log_store_errors():
+                    store.delete([claim])
+
+    def _existing_store(self) -> Location:
+        """Return the store. Raises FileMissingError if it was deleted, because a write would recreate its folder."""
+        store = self._store()
+        store.size(IDENTITY)
+        return store
+
+
+@contextmanager
+def _log_store_errors() -> Iterator[None]:
+    try:
+        yield
+    except PsError as error:
+        logger.warning(
+            "cannot share an ONNX graph through the store, so its export is repeated: %s", error
+        )

@@ -1,0 +1,317 @@
+"""Detection of unrelated files in a data folder, and of columns that newer files have renamed."""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.ingest.errors import CutShortError, MovedError, SourceError
+from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.file_access.constant_columns import hive_partition_values
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.stream.closing import close_stream
+from trilith.ingest.stream.events import idle_marker_chunk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.file_access.reader import Reader
+    from trilith.ingest.stream.events import EventChunk
+
+logger = logging.getLogger(__name__)
+
+# This many skipped files are logged by name. After that, only their count is logged occasionally.
+_MOST_NAMED = 10
+_MOST_COLUMNS = 12
+_LOOKS = 8
+# A file has renamed columns, and is not unrelated, if this fraction has similar names.
+_RENAMED_SHARE = 0.5
+# The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
+_CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
+_NOTE = b"trilith.note"
+# The notes that attached_rename_warning() has returned, so that they are not also logged.
+_reported: set[str] = set()
+_NO_LETTERS = re.compile(r"[\W_]+")
+
+
+class RelatedFilesReader:
+    """A reader wrapper that skips, with one warning each, the files that do not belong to the data set.
+
+    A file is unrelated if it has neither time nor label, or is unreadable and has another suffix. A corrupt
+    data file is still an error, as is a folder without any data file.
+
+    select, keys: The columns that the inner reader reads, and those of them that every record needs.
+    files: Lists the files among which to find a typical data file. Called only when needed.
+    """
+
+    def __init__(
+        self,
+        reader: Reader,
+        select: Sequence[str],
+        keys: Sequence[str],
+        files: Callable[[], Sequence[DataFile]],
+    ) -> None:
+        self._reader = reader
+        self._select = tuple(select)
+        self._keys = frozenset(keys)
+        self._files = files
+        self._part: _ReferenceFile | None = None
+        self._unrelated_files: set[str] = set()
+        # By set of absent columns: how often it occurred, and its note, which may be empty.
+        self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        return self._reader.columns(file)
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        """Return a file's first records, with any warning about renamed columns attached (see attached_rename_warning)."""
+        try:
+            chunk = self._reader.head(file)
+        except MovedError:
+            raise
+        except SourceError:
+            if self._is_unrelated(file):
+                return idle_marker_chunk(file.partition, 0)
+            raise
+        if chunk is None or chunk.is_idle_marker:
+            return chunk
+        absent = self._absent_columns(file, chunk)
+        if not absent:
+            return chunk
+        if self._may_be_unrelated(chunk, absent) and self._is_unrelated(file):
+            return idle_marker_chunk(file.partition, 0)
+        if len(absent) == len(self._select):
+            next(self._reader.read(file, 0), None)  # raises an explanatory error
+        columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
+        columns |= {
+            name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
+        }
+        whole = pa.RecordBatch.from_pydict(columns)
+        if note := self._renamed_columns_warning(file, absent):
+            whole = whole.replace_schema_metadata({_NOTE: note.encode()})
+        return replace(chunk, columns=whole)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        chunks = self._reader.read(file, begin)
+        try:
+            if (first := self._first_chunk(file, begin, chunks)) is not None:
+                yield first
+                yield from chunks
+        finally:
+            close_stream(chunks)
+
+    def _first_chunk(
+        self, file: DataFile, begin: int, chunks: Iterator[EventChunk]
+    ) -> EventChunk | None:
+        try:
+            first = next(chunks, None)
+        except (CutShortError, MovedError):
+            raise
+        except SourceError:
+            if not self._is_unrelated(file):
+                raise
+            self._skip_file(file, begin)
+            return None
+        if (
+            first is None
+            or first.is_idle_marker
+            or not (absent := self._absent_columns(file, first))
+        ):
+            return first
+        if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
+            self._skip_file(file, begin)
+            return None
+        note = self._renamed_columns_warning(file, absent)
+        if note and note not in _reported:
+            _reported.add(note)
+            logger.warning("%s", note)
+        return first
+
+    def _absent_columns(self, file: DataFile, chunk: EventChunk) -> tuple[str, ...]:
+        schema = file.complete(chunk.columns.slice(0, 0)).schema
+        present = {
+            name
+            for name, kind in zip(schema.names, schema.types, strict=True)
+            if not pt.is_null(kind)
+        }
+        return tuple(name for name in self._select if name not in present)
+
+    def _may_be_unrelated(self, chunk: EventChunk, absent: Sequence[str]) -> bool:
+        return self._keys.issubset(absent) or not chunk.columns.num_rows
+
+    def _is_unrelated(self, file: DataFile) -> bool:
+        part = self._reference_file()
+        if part is None:
+            return False
+        given = hive_partition_values(file.path)
+        wanted = [name for name in self._select if name not in given]
+        if len(self._keys) < 2 and self._has_any_column(file, wanted):
+            return False  # labels may be sparse, and ruling them out in JSON takes a full read
+        missing, known = find_missing_columns([file], self._reader, wanted)
+        if not known:
+            return file.format_suffix != part.kind
+        present = set(wanted).difference(missing)
+        if present & self._keys or (present and len(self._keys) < 2):
+            return False
+        if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
+            return False  # a data file without its header
+        likely = [name for name in missing if _find_similar_name(name, known)]
+        return len(likely) < _RENAMED_SHARE * len(wanted)
+
+    def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
+        try:
+            return not set(wanted).isdisjoint(self._reader.columns(file))
+        except SourceError:
+            return False
+
+    def _skip_file(self, file: DataFile, begin: int) -> None:
+        """Warn once that an unrelated file is skipped. Raises CutShortError if it was partly read before."""
+        if file.path not in self._unrelated_files:
+            self._unrelated_files.add(file.path)
+            count = len(self._unrelated_files)
+            if count <= _MOST_NAMED:
+                logger.warning("%s", self._unrelated_reason(file))
+            elif str(count).strip("0") == "1":
+                logger.warning("skipped %d files so far that are not part of the data set", count)
+        if begin:
+            raise CutShortError(file.partition, begin, str(file), 0)
+
+    def _unrelated_reason(self, file: DataFile) -> str:
+        try:
+            names = self._reader.columns(file)
+        except SourceError:
+            names = ()
+        wanted = _format_names([name for name in self._select if name in self._keys])
+        why = (
+            f"it has no column {wanted}; it has {_format_names(names)}"
+            if names
+            else "it contains no records"
+        )
+        return f"{file} is not part of the data set and is skipped: {why}"
+
+    def _renamed_columns_warning(self, file: DataFile, absent: tuple[str, ...]) -> str:
+        """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
+        times, note = self._renamed.get(absent, (0, ""))
+        # Thousands of old files may lack a column, so reopen exponentially fewer of them.
+        if not note and (times < _LOOKS or not times & (times - 1)):
+            note = self._describe_renames(file, absent)
+        self._renamed[absent] = (times + 1, note)
+        return note
+
+    def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
+        part, given = self._reference_file(), hive_partition_values(file.path)
+        try:
+            own = self._reader.columns(file)
+        except SourceError:  # reported when the file is read
+            return ""
+        found = {}
+        for name in absent:
+            if name in given or name in own:
+                continue
+            # A name that occurs together with the column in the data set is not a renaming of it.
+            beside = part.columns if part is not None and name in part.columns else frozenset()
+            other = _find_similar_name(name, [column for column in own if column not in beside])
+            if other is not None:
+                found[name] = other
+        if not found:
+            return ""
+        return (
+            f"{file} has no column {', '.join(found)}; it has {', '.join(found.values())}, which "
+            "training ignores. Use the same column names in all files"
+        )
+
+    def _reference_file(self) -> _ReferenceFile | None:
+        if self._part is None:
+            for file in self._files():
+                try:
+                    names = self._reader.columns(file)
+                except SourceError:
+                    continue
+                if self._keys.intersection(names):
+                    self._part = _ReferenceFile(file.format_suffix, frozenset(names))
+                    break
+        return self._part
+
+
+class DataFileFinder:
+    """A callable that lists a path's files without their checksum files, which it warns about once."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._has_reported = False
+
+    def __call__(self) -> Sequence[DataFile]:
+        files = find_files(self._url)
+        suspects = [file for file in files if file.path.endswith(_CHECKSUMS)]
+        if not suspects:
+            return files
+        present = {file.path for file in files}
+        checksums = {file.path for file in suspects if file.path.rpartition(".")[0] in present}
+        if checksums and not self._has_reported:
+            self._has_reported = True
+            logger.warning(
+                "skipping %d checksum files, such as %s",
+                len(checksums),
+                next(file for file in suspects if file.path in checksums),
+            )
+        return [file for file in files if file.path not in checksums]
+
+
+class _ReferenceFile:
+    def __init__(self, kind: str, columns: frozenset[str]) -> None:
+        self.kind = kind
+        self.columns = columns
+
+
+def attached_rename_warning(head: EventChunk) -> str | None:
+    """Return the warning about renamed columns that is attached to a chunk, if any, for the caller to show."""
+    found = (head.columns.schema.metadata or {}).get(_NOTE)
+    if found is None:
+        return None
+    note = found.decode()
+    _reported.add(note)
+    return note
+
+
+def _find_similar_name(name: str, others: Sequence[str]) -> str | None:
+    """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
+    own = _normalize_name(name)
+    by_letters = {_normalize_name(other): other for other in reversed(others)}
+    if own in by_letters:
+        return by_letters[own]
+    within = [
+        letters
+        for letters in by_letters
+        if _starts_or_ends_with(letters, own) or _starts_or_ends_with(own, letters)
+    ]
+    nearest = within or difflib.get_close_matches(own, by_letters, 1, 0.75)
+    return by_letters[min(nearest, key=len)] if nearest else None
+
+
+def _starts_or_ends_with(name: str, short: str) -> bool:
+    return len(short) > 2 and (name.startswith(short) or name.endswith(short))
+
+
+def _normalize_name(name: str) -> str:
+    return _NO_LETTERS.sub("", name).casefold()
+
+
+def _looks_like_number(name: str) -> bool:
+    """Return whether a supposed column name is a number, which suggests that the file has no header."""
+    try:
+        float(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _format_names(names: Sequence[str]) -> str:
+    shown = ", ".join(names[:_MOST_COLUMNS])
+    return shown if len(names) <= _MOST_COLUMNS else f"{shown}, …"

@@ -1,0 +1,127 @@
+"""Detection of a delimited file's header line and dialect."""
+
+from __future__ import annotations
+
+import csv
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
+
+# The number of lines to search, which covers the title and preamble of a report.
+MOST_LINES = 50
+# The line that declares the delimiter to spreadsheet programs.
+_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\1*', re.IGNORECASE)
+_DELIMITERS = (",", ";", "\t", "|")
+
+
+class Header(NamedTuple):
+    """A file's field names, the number of records before its header, and its detected format."""
+
+    names: Sequence[str]
+    before: int
+    file_format: DelimitedFormat
+
+
+def split_fields(line: str, file_format: DelimitedFormat) -> list[str]:
+    """Split one line into fields by the same rules as records."""
+    if file_format.is_spaced:
+        return _split_cells(line, file_format, file_format.delimiter)
+    if file_format.quote is None or (line and file_format.quote not in line):
+        return line.split(file_format.delimiter)
+    # Arrow takes 0.2 ms per line, which adds up over thousands of files.
+    return _split_quoted(line, file_format, file_format.delimiter)
+
+
+def header_names(line: str, file_format: DelimitedFormat) -> list[str]:
+    names = split_fields(line, file_format)
+    return [name.partition(":")[0] for name in names] if file_format.typed_header else names
+
+
+def find_header(
+    lines: Sequence[str], file_format: DelimitedFormat, known: Collection[str]
+) -> Header:
+    """Find the header among the first lines of a file.
+
+    The first line is the header, unless the known columns appear only below a title, with another delimiter,
+    or with spaces around them. A line such as sep=; sets the delimiter and is skipped.
+    """
+    first = Header(header_names(lines[0], file_format), 0, file_format)
+    if len(file_format.delimiter) > 1:
+        return first
+    reported = _DELIMITER_LINE.fullmatch(lines[0].strip())
+    if reported and lines[1:]:
+        file_format = replace(file_format, delimiter=reported[1])
+        found = find_header(lines[1:], file_format, known)
+        return found._replace(before=found.before + 1)
+    if not known:
+        return _guess_header(lines, first)
+    best, most = first, _count_known_names(first.names, known)
+    for before, line in enumerate(lines):
+        if before and most:
+            break
+        for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
+            cells = _split_cells(line, file_format, delimiter)
+            count = _count_known_names(cells, known)
+            # One value in a line may equal a column name by chance, but hardly two.
+            if count > most and (count > 1 or not before or len(known) == 1):
+                is_spaced = cells != _split_quoted(line, file_format, delimiter)
+                written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
+                best, most = Header(header_names(line, written), before, written), count
+    return best._replace(names=_match_known_columns(best.names, known))
+
+
+def _guess_header(lines: Sequence[str], first: Header) -> Header:
+    """Guess the delimiter and space padding from the first lines, when no column names are known."""
+    if len(first.names) > 1:
+        if not all(name.startswith(" ") for name in first.names[1:]):
+            return first
+        written = replace(first.file_format, is_spaced=True)
+        return Header(header_names(lines[0], written), 0, written)
+    for delimiter in _DELIMITERS:
+        written = replace(first.file_format, delimiter=delimiter)
+        widths = {len(split_fields(line, written)) for line in lines}
+        if len(widths) == 1 and widths != {1}:
+            return Header(header_names(lines[0], written), 0, written)
+    return first
+
+
+def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[str]:
+    """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
+    plain = [_normalize_name(name) for name in names]
+    wanted = {_normalize_name(name): name for name in sorted(known) if name not in names}
+    return [
+        wanted[key] if key in wanted and name not in known and plain.count(key) == 1 else name
+        for name, key in zip(names, plain, strict=True)
+    ]
+
+
+def _normalize_name(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
+
+
+def _split_cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
+    return [
+        cell.strip(" \ufeff") for cell in _split_quoted(line, file_format, delimiter, spaced=True)
+    ]
+
+
+def _split_quoted(
+    line: str, file_format: DelimitedFormat, delimiter: str, *, spaced: bool = False
+) -> list[str]:
+    quote = file_format.quote
+    if quote is None:
+        return [cell.lstrip(" ") if spaced else cell for cell in line.split(delimiter)]
+    reader = csv.reader([line], delimiter=delimiter, quotechar=quote, skipinitialspace=spaced)
+    try:
+        return next(reader, [""])
+    except csv.Error:  # a line end outside quotes, or a field of more than 128 KiB
+        return line.split(delimiter)
+
+
+def _count_known_names(names: Collection[str], known: Collection[str]) -> int:
+    return len(set(names) & set(known))

@@ -1,0 +1,146 @@
+"""Normalization of localized numbers with decimal commas or thousands separators."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.model.columns.formatted_numbers import CURRENCY
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from trilith.ingest.arrow import ArrowArray
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.stream.events import EventChunk
+
+# Separators that have several Unicode variants.
+_ALIKE = {" ": "[ \u00a0\u2009\u202f]", "'": "['\u2019]"}
+_PLAIN = r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$"
+# The number of records sampled to detect a file's number format.
+CHECKED_RECORDS = 1_000
+# Classifies a number by its commas and dots. The first match applies.
+_KINDS = re.compile(
+    r"\s*[-+]?(?:(?P<comma>\d{1,3}(?:\.\d{3})+,\d*|\d+,(?:\d{1,2}|\d{4,}))|(?P<groups>[1-9]\d{0,2}(?:\.\d{3})+)"
+    r"|(?P<small>\d{1,3})|(?P<plain>\d+|\d*\.\d+|\d+\.\d*))\s*"
+)
+# Fewer numbers with dot groups are inconclusive.
+_LEAST_GROUPS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class NumberSeparators:
+    """The decimal and thousands separators of numbers in text, or None if unspecified.
+
+    The default decimal separator is a dot, or a comma if the thousands separator is a dot.
+    """
+
+    decimal: str | None = None
+    thousands: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.thousands is not None and self.thousands == self.decimal:
+            raise SourceSpecError(
+                f"the decimal and thousands separators are both {self.decimal!r}; set each to match the "
+                "files"
+            )
+
+
+class NumberNormalizer:
+    """A normalizer of the numbers in some columns, which turns 1.234,50 into 1234.50.
+
+    A number with other separators is invalid. If none are configured, a file that seems to need them is
+    rejected.
+    """
+
+    def __init__(self, columns: Collection[str], marks: NumberSeparators) -> None:
+        self._columns = columns
+        self._marks = marks
+        self._decimal = marks.decimal or ("," if marks.thousands == "." else ".")
+        self._is_plain = marks.thousands is None and self._decimal == "."
+        decimal = re.escape(self._decimal)
+        self._thousands = (
+            ""
+            if marks.thousands is None
+            else _ALIKE.get(marks.thousands, re.escape(marks.thousands))
+        )
+        groups = rf"\d{{1,3}}(?:{self._thousands}\d{{2,3}})*{self._thousands}\d{{3}}|"
+        self._pattern = rf"^\s*[-+]?(?:{groups if self._thousands else ''}\d*)(?:{decimal}\d*)?(?:[eE][-+]?\d+)?\s*$"
+
+    def normalize(self, chunk: EventChunk) -> EventChunk:
+        """Return the chunk with normalized numbers."""
+        return replace(chunk, columns=self.normalize_rows(chunk.columns))
+
+    def normalize_rows(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        if self._is_plain:
+            return rows
+        columns = {
+            name: self._normalize_column(column) if name in self._columns else column
+            for name, column in zip(rows.schema.names, rows.columns, strict=True)
+        }
+        return pa.RecordBatch.from_pydict(columns)
+
+    def check(self, file: DataFile, columns: pa.RecordBatch) -> None:
+        """Check a file's first records. Raises SourceError if its numbers would be misread."""
+        if self._marks != NumberSeparators():
+            return
+        for name in columns.schema.names:
+            if name in self._columns and pa.types.is_string(columns[name].type):
+                texts = columns[name].slice(0, CHECKED_RECORDS).to_pylist()
+                advice = _separator_advice([text for text in texts if text])
+                if advice:
+                    raise SourceError(file.partition, 0, f"{name} {advice}")
+
+    def _normalize_column(self, column: ArrowArray) -> ArrowArray:
+        if not pa.types.is_string(column.type):
+            return column
+        plain = bare = pc.replace_substring_regex(column, CURRENCY, "")
+        if self._thousands:
+            plain = pc.replace_substring_regex(plain, self._thousands, "")
+        plain = pc.replace_substring(plain, self._decimal, ".")
+        is_other = pc.match_substring_regex(column, _PLAIN)
+        reported = rf"\0 (the decimal sign is {self._decimal})"
+        other = pc.replace_substring_regex(column, "^.*$", reported)
+        found: ArrowArray = pc.if_else(
+            pc.match_substring_regex(bare, self._pattern),
+            plain,
+            pc.if_else(is_other, other, column),
+        )
+        return found
+
+
+def _separator_advice(texts: list[str]) -> str | None:
+    """Return advice on the separator settings that these numbers need, or None if they are plain."""
+    kinds: Counter[str] = Counter()
+    examples: dict[str, str] = {}
+    for text in texts:
+        found = _KINDS.fullmatch(text)
+        if found is not None and found.lastgroup is not None:
+            kinds[found.lastgroup] += 1
+            examples.setdefault(found.lastgroup, text.strip())
+    if kinds["plain"] and any("." in text for text in texts if _is_plain_fraction(text)):
+        return None
+    commas, groups = kinds["comma"], kinds["groups"]
+    if commas and (groups or 2 * commas >= len(texts)):
+        return (
+            f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, if dots "
+            "separate thousands, source.thousands: '.'"
+        )
+    ends_in_zero = any(text.strip().endswith("0") for text in texts if "." in text)
+    if groups >= _LEAST_GROUPS and kinds["small"] > 1 and not kinds["plain"] and ends_in_zero:
+        return (
+            f"has both {examples['groups']} and {examples['small']}: set source.thousands: '.' if the "
+            "dot separates thousands, or source.decimal: '.' if it is a decimal point"
+        )
+    return None
+
+
+def _is_plain_fraction(text: str) -> bool:
+    found = _KINDS.fullmatch(text)
+    return found is not None and found.lastgroup == "plain" and "." in text

@@ -1,0 +1,289 @@
+"""Finding and opening a source's files on any fsspec file system."""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from bisect import bisect_right
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from glob import glob
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, NoReturn, cast
+
+import fsspec
+import pyarrow as pa
+from fsspec.implementations.local import LocalFileSystem
+
+from trilith.base.redaction import redact_text, redact_url, url_secrets
+from trilith.ingest.errors import MovedError, SourceError, SourceSpecError
+from trilith.ingest.sources.file_access.table_logs import find_enclosing_tables, find_tables_by_log
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.ingest.stream.skimming import Skim
+
+    Codec = Literal["gzip", "zstd"]
+
+_MOST_BOOKMARKS = 64
+_GLOB_SIGNS = frozenset("*?[")
+# The hidden, temporary and marker names of Spark, Hadoop, Beam, Flink and Flume. A name such as _day=1 is a partition.
+_WORKING_NAME = re.compile(
+    r"(\.|beam-temp-|temp-beam-).*|_[^=]*|[^=]*\.(tmp|inprogress)|.*(\._COPYING_|_\$folder\$)"
+)
+_CODEC_OF_SUFFIX: dict[str, Codec] = {".gz": "gzip", ".zst": "zstd"}
+# The errors that fsspec, its back ends and the decompressors raise for unreadable data.
+READ_ERRORS = (OSError, EOFError, zlib.error, pa.ArrowException, ValueError)
+
+
+class ListingError(SourceError):
+    """A source's files cannot be listed at the moment."""
+
+
+class Bookmarks:
+    """The byte positions of some records in a followed text file, which let a reader seek to a record.
+
+    Bookmarks stay valid as long as the file is only appended to. Not thread-safe.
+    """
+
+    def __init__(self) -> None:
+        # Pairs of record number and byte position, ascending.
+        self._marks: list[tuple[int, int]] = []
+
+    def add(self, ordinal: int, byte: int) -> None:
+        """Record that record number `ordinal` starts at this byte."""
+        marks = self._marks
+        if marks and ordinal <= marks[-1][0]:
+            return
+        marks.append((ordinal, byte))
+        if len(marks) > _MOST_BOOKMARKS:
+            # Thin out the older marks only, because readers resume near their last position.
+            del marks[: _MOST_BOOKMARKS // 2 : 2]
+
+    def last_at_or_before(self, ordinal: int) -> tuple[int, int]:
+        """Return the record number and byte position of the last bookmark at or before a record."""
+        place = bisect_right(self._marks, (ordinal, 1 << 62))
+        return self._marks[place - 1] if place else (0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    """One file of a source, which is one partition of its stream.
+
+    partition: The name relative to the opened folder, so that saved offsets stay valid when the data moves.
+    path: The path within its file system.
+    bookmarks: Known byte positions of records. Set only if readers wait for new records, as in `tail -f`.
+    skim: Lets the reader defer columns. A wrapper that needs their values must clear it.
+    """
+
+    partition: str
+    path: str
+    filesystem: Any
+    bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
+    skim: Skim | None = field(default=None, kw_only=True, compare=False)
+
+    def __str__(self) -> str:
+        return _escape_surrogates(self.path)
+
+    def complete(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """Return rows of this file with any deferred columns."""
+        return rows if self.skim is None else self.skim.complete(rows)
+
+    @property
+    def suffixes(self) -> list[str]:
+        """The name's suffixes in lower case, such as ['.csv', '.gz']."""
+        name = self.path.rpartition("/")[2].lstrip(".").lower()
+        return [f".{part}" for part in name.split(".")[1:]]
+
+    @property
+    def codec(self) -> Codec | None:
+        """The compression that the file name's suffix indicates: gzip, zstd or None."""
+        return _CODEC_OF_SUFFIX.get(self.suffixes[-1]) if self.suffixes else None
+
+    @property
+    def format_suffix(self) -> str:
+        """The format suffix, such as ".csv" for "a.csv.gz", "a.csv.1" or "a.csv-0-of-9". It may be empty."""
+        bare = [re.sub(r"(-of)?[-_]\d.*", "", suffix) for suffix in self.suffixes]
+        telling = [end for end in bare if end not in _CODEC_OF_SUFFIX and not end[1:].isdecimal()]
+        return telling[-1] if telling else ""
+
+    def open(self) -> BinaryIO:
+        """Open the file for seekable binary reading. Raises SourceError, or MovedError if it is gone."""
+        try:
+            if isinstance(self.filesystem, LocalFileSystem):
+                # fsspec's wrapper costs as much as reading a small file.
+                return open(self.path, "rb")  # noqa: PTH123
+            return cast("BinaryIO", self.filesystem.open(self.path, "rb"))
+        except FileNotFoundError as error:
+            raise MovedError(
+                self.partition,
+                0,
+                f"{self} is gone (moved or deleted), so its remaining records cannot be read",
+            ) from error
+        except Exception as error:
+            # Clients of object stores raise errors of many kinds.
+            reported = redact_text(str(error), *url_secrets(self.path))
+            raise SourceError(
+                self.partition,
+                0,
+                f"cannot open {self}: {reported}; check the path and the permissions",
+            ) from error
+
+    def find_sibling(self, name: str) -> DataFile | None:
+        """Return the plain or compressed file called `name` in the same folder, or None."""
+        for found in (name, *(name + suffix for suffix in _CODEC_OF_SUFFIX)):
+            path = str(PurePosixPath(self.path).with_name(found))
+            if self.filesystem.isfile(path):
+                return DataFile(_escape_surrogates(found), path, self.filesystem)
+        return None
+
+
+def find_files(url: str) -> Sequence[DataFile]:
+    """Return the files of a path, folder or glob, sorted by name.
+
+    `url` is anything that fsspec opens, such as a local path or s3://. It is a pattern if it contains *, ? or
+    [ and nothing exists under that exact name. Temporary and marker files are ignored unless `url` names them.
+    Raises SourceSpecError for an unsupported URL, and SourceError if no file is found.
+    """
+    filesystem, root = resolve_filesystem(url)
+    try:
+        return _list_data_files(url, filesystem, root)
+    except (SourceError, SourceSpecError):
+        raise
+    except Exception as error:
+        # Object store clients raise many kinds of errors, which may contain the URL.
+        if isinstance(filesystem, LocalFileSystem) and not isinstance(error, OSError):
+            raise
+        reported = redact_text(f"{type(error).__name__}: {error}", *url_secrets(url))
+        raise ListingError(
+            _display_url(url),
+            0,
+            f"the files cannot be listed: {reported}; check the path, the network and the credentials",
+        ) from None
+
+
+def is_local(file: DataFile) -> bool:
+    """Return whether a file is on the local file system, where polling is cheap."""
+    return isinstance(file.filesystem, LocalFileSystem)
+
+
+def is_tfrecord(head: bytes) -> bool:
+    """Return whether bytes begin like a TFRecord, with a length and its masked CRC-32C."""
+    crc = int.from_bytes(head[:8], "little") ^ 0xFFFFFFFF
+    for _ in range(64):
+        crc = crc >> 1 ^ (crc & 1) * 0x82F63B78
+    crc ^= 0xFFFFFFFF
+    return head[8:12] == ((crc >> 15 | crc << 17) + 0xA282EAD8).to_bytes(8, "little")[:4]
+
+
+def would_include(url: str, file: Path) -> bool:
+    """Return whether find_files(url) would include a local file if it existed."""
+    filesystem, root = resolve_filesystem(url)
+    if not isinstance(filesystem, LocalFileSystem):
+        return False
+    path, own = (Path(os.path.normpath(path)) for path in (file.absolute(), root))
+    if own.is_dir():
+        return own in path.parents and _is_finished(str(path), str(own))
+    if own.exists() or not _GLOB_SIGNS & set(root):
+        return path == own
+    # In fnmatch, a star also matches slashes.
+    is_as_deep = "**" in root or len(path.parts) == len(own.parts)
+    return is_as_deep and fnmatchcase(str(path), str(own)) and _is_finished(str(path), str(own))
+
+
+def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
+    if not isinstance(filesystem, LocalFileSystem):
+        filesystem.invalidate_cache()  # other processes write there
+    if filesystem.isdir(root):
+        base, paths = root, filesystem.find(root)
+        if tables := find_tables_by_log(paths):
+            _reject_lake_tables(url, filesystem, root, tables)
+        nothing = "this folder holds no files; wait for the data, or point to another folder"
+    elif filesystem.isfile(root):
+        base, paths = root.rpartition("/")[0], [root]
+        nothing = ""
+    elif _GLOB_SIGNS & set(root):
+        base, paths = _expand_glob(filesystem, root)
+        if tables := find_enclosing_tables(filesystem, paths):
+            _reject_lake_tables(url, filesystem, root, tables)
+        nothing = "no file matches this pattern; check the path, or quote it in the shell"
+    else:
+        raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
+    if not (finished := [path for path in paths if _is_finished(path, root)]):
+        if paths:
+            nothing += f" (temporary and marker files such as {_display_url(paths[0])} are ignored)"
+        raise SourceError(_display_url(url), 0, nothing)
+    return [
+        DataFile(_escape_surrogates(_relative_path(path, base)), path, filesystem)
+        for path in sorted(finished)
+    ]
+
+
+def _reject_lake_tables(
+    url: str, filesystem: Any, root: str, tables: Mapping[str, str]
+) -> NoReturn:
+    folder, kind = next(iter(tables.items()))
+    if folder == root.rstrip("/"):
+        raise SourceSpecError(
+            f"{_display_url(url)} is {kind}, whose log determines which files are current; read it in a job "
+            "with source.format: parquet"
+        )
+    if not isinstance(filesystem, LocalFileSystem):
+        folder = filesystem.unstrip_protocol(folder)
+    raise SourceSpecError(
+        f"{_display_url(url)} includes {_display_url(folder)}, which is {kind} whose log determines which files are "
+        "current. Set source.path to that folder"
+    )
+
+
+def resolve_filesystem(url: str) -> tuple[Any, str]:
+    """Return a URL's file system and the path within it."""
+    if "://" not in url.removeprefix("file://") and not url.startswith("memory:"):
+        # A local path may contain any character, but fsspec would read "a::b" as chained URLs.
+        return fsspec.filesystem("file"), str(Path(url.removeprefix("file://")).absolute())
+    try:
+        filesystem, root = fsspec.core.url_to_fs(url)
+    except Exception as error:
+        # File system clients raise many kinds of errors. The HDFS client, for example, may lack Java.
+        reported = redact_text(str(error), *url_secrets(url)).partition("\n")[0]
+        raise SourceSpecError(f"cannot open {redact_url(url)}: {reported}") from error
+    return filesystem, root
+
+
+def _expand_glob(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
+    prefix = pattern[: min(pattern.index(sign) for sign in _GLOB_SIGNS if sign in pattern)]
+    if not isinstance(filesystem, LocalFileSystem):
+        paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
+        return prefix.rpartition("/")[0], paths
+    # Folders that exist under their literal name are not treated as patterns.
+    base, *rest = PurePosixPath(pattern).parts
+    while len(rest) > 1 and Path(base, rest[0]).exists():
+        base = str(Path(base, rest.pop(0)))
+    # Path.glob rejects "a**b", which is harmless here.
+    found = glob(str(PurePosixPath(*rest)), root_dir=base, recursive=True)  # noqa: PTH207
+    paths = [str(PurePosixPath(base, name)) for name in found]
+    return base, [path for path in paths if Path(path).is_file()]
+
+
+def _relative_path(path: str, base: str) -> str:
+    return redact_url(path).removeprefix(redact_url(base)).lstrip("/")
+
+
+def _display_url(url: str) -> str:
+    return _escape_surrogates(redact_url(url))
+
+
+def _escape_surrogates(name: str) -> str:
+    return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
+
+
+def _is_finished(path: str, root: str) -> bool:
+    """Return whether a path has no temporary or marker name, except those that `root` spells out, as in _day*."""
+    names, patterns = path.split("/"), root.split("/")
+    shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
+    return all(
+        any(_WORKING_NAME.fullmatch(part) and fnmatchcase(name, part) for part in patterns[shared:])
+        for name in filter(_WORKING_NAME.fullmatch, names[shared:])
+    )

@@ -1,0 +1,220 @@
+"""Partitions that cover a range of a file's records.
+
+An unsorted file is one partition, however much it grows. Sorting a grown file would change its offsets, so
+each run sorts only the new records, as a separate partition. For example, "orders.csv@0123456789ab~0-1000" is
+the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run. A shuffled
+part's name also has the settings of its shuffle, so that every later run reads the records in the same order.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Protocol, Self, runtime_checkable
+
+from trilith.ingest.errors import CutShortError
+from trilith.ingest.sources.file_access.reader import Reader
+from trilith.ingest.stream.source import count_records
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.stream.events import EventChunk
+
+_NAME = re.compile(
+    r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*)"
+    r"(-(?P<time>([0-9a-f]{2})+))?)?~(?P<first>[0-9]+)-(?P<end>[0-9]*)",
+    re.DOTALL,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordOrder:
+    """A random order of a file's records (ingest.sources.ordering.shuffled).
+
+    run: The number of consecutive records that the shuffle keeps together.
+    slate: The name of a column. The shuffle keeps records with equal values in it together.
+    time: The name of a column. The shuffle moves records only within a run of equal values in it.
+    mixes_files: Whether to interleave the source's files, because a column's values differ greatly between them.
+    """
+
+    seed: int
+    run: int = 1
+    mixes_files: bool = False
+    slate: str | None = None
+    time: str | None = None
+
+    def __str__(self) -> str:
+        slate = (self.slate or "").encode().hex()
+        time = f"-{self.time.encode().hex()}" if self.time else ""
+        return f"~shuffled-{self.seed}-{self.run}-{self.mixes_files:d}-{slate}{time}"
+
+
+@dataclass(frozen=True, slots=True)
+class FilePart:
+    """The records [first, end) of a file. If `end` is None, records appended later are included.
+
+    file: The partition name of the whole file.
+    """
+
+    file: str
+    first: int = 0
+    end: int | None = None
+    order: RecordOrder | None = None
+
+    @classmethod
+    def from_name(cls, partition: str) -> Self:
+        found = _NAME.fullmatch(partition)
+        if found is None:
+            return cls(partition)
+        end, order = int(found["end"]) if found["end"] else None, None
+        if found["seed"]:
+            names = (bytes.fromhex(found[key] or "") for key in ("slate", "time"))
+            slate, time = (name.decode(errors="replace") or None for name in names)
+            seed, run, mixes = map(int, found.group("seed", "run", "mixes"))
+            order = RecordOrder(seed, run, bool(mixes), slate, time)
+        return cls(found["file"], int(found["first"]), end, order)
+
+    @property
+    def is_whole_file(self) -> bool:
+        """Whether this record range covers the whole file, however long the file grows."""
+        return self.first == 0 and self.end is None
+
+    @property
+    def name(self) -> str:
+        end = "" if self.end is None else self.end
+        return (
+            self.file if self.is_whole_file else f"{self.file}{self.order or ''}~{self.first}-{end}"
+        )
+
+
+def in_file_order(partition: str) -> str:
+    """Return the name of the unshuffled partition with the same records.
+
+    Reading a sample from that partition is cheaper than from the shuffled one.
+    """
+    part = FilePart.from_name(partition)
+    return partition if part.order is None else replace(part, order=None).name
+
+
+def count_complete_records(reader: Reader, file: DataFile) -> int:
+    """Return a file's record count, without a last record that is still incomplete. Raises SourceError."""
+    end = max(0, count_records(lambda at: reader.read(file, at), default=0) - 1)
+    for chunk in reader.read(file, end):
+        end = chunk.span.end
+    return end
+
+
+@runtime_checkable
+class SortingReader(Reader, Protocol):
+    """A reader that sorts a file's records. Its offsets stay valid only while the set of records is fixed."""
+
+    def count_records(self, file: DataFile) -> int:
+        """Return a file's current record count. Raises ingest.errors.SourceError if it is corrupt."""
+        ...
+
+    def was_trained_unsorted(self, file: DataFile, records: int, until_us: int) -> bool:
+        """Return whether an earlier run trained on the first `records` records without sorting them.
+
+        `until_us` is the latest event time that was trained on.
+        """
+        ...
+
+
+def unsorted_file_parts(
+    file: str, known: Iterable[FilePart], learned: Mapping[str, int]
+) -> Sequence[FilePart]:
+    """Return the record ranges to read from an unsorted file: unfinished ones, then the rest of the file."""
+    closed, last = _split_bounded_and_open(known)
+    if last is None:
+        last = FilePart(file, max((part.end or 0 for part in closed), default=0))
+    return [*_unfinished_parts(closed, learned), last]
+
+
+def sorted_file_parts(
+    file: str,
+    known: Iterable[FilePart],
+    learned: Mapping[str, int],
+    count: Callable[[], int],
+    was_learned_in_place: Callable[[FilePart, int], bool],
+) -> Sequence[FilePart]:
+    """Return the record ranges to read from a file that is being sorted: unfinished ones, then new records.
+
+    `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
+    """
+    closed, last = _split_bounded_and_open(known)
+    end = max((part.end or 0 for part in closed), default=0)
+    if last is not None:
+        done = learned.get(last.name, 0)
+        if not done or not was_learned_in_place(last, done):
+            return [*_unfinished_parts(closed, learned), last]
+        end = last.first + done
+    counter = count()
+    if counter > end or not closed or last is not None:
+        return [*_unfinished_parts(closed, learned), FilePart(file, end, max(counter, end))]
+    return _unfinished_parts(closed, learned) or closed[-1:]
+
+
+def _split_bounded_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
+    parts = sorted(known, key=lambda part: part.first)
+    closed = [part for part in parts if part.end is not None]
+    last = next((part for part in reversed(parts) if part.end is None), None)
+    if last is not None and any(part.first >= last.first for part in closed):
+        last = None
+    return closed, last
+
+
+def _unfinished_parts(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePart]:
+    return [part for part in closed if learned.get(part.name, 0) < (part.end or 0) - part.first]
+
+
+class PartReader:
+    """A file reader that reads only the record range given in a partition's name, such as "~0-1000"."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        return self._reader.columns(file)
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        if FilePart.from_name(file.partition).is_whole_file:
+            return self._reader.head(file)
+        return next(self.read(file, 0), None)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        part = FilePart.from_name(file.partition)
+        return (
+            self._reader.read(file, begin)
+            if part.is_whole_file
+            else self._read_part(file, part, begin)
+        )
+
+    def _read_part(self, file: DataFile, part: FilePart, begin: int) -> Iterator[EventChunk]:
+        size = None if part.end is None else part.end - part.first
+        if size is not None and begin >= size:
+            if begin > size:
+                raise CutShortError(file.partition, begin, str(file), size)
+            return
+        try:
+            for chunk in self._reader.read(file, part.first + begin):
+                found = _shift_offsets(chunk, part.first)
+                if size is not None and found.span.end >= size:
+                    yield found.slice_offsets(found.span.begin, size)
+                    return
+                yield found
+        except CutShortError as error:
+            n_read = max(0, error.records - part.first)
+            raise CutShortError(file.partition, begin, str(file), n_read) from error
+
+
+def _shift_offsets(chunk: EventChunk, first: int) -> EventChunk:
+    span = chunk.span
+    return replace(
+        chunk,
+        span=Span(span.partition, span.begin - first, span.end - first),
+        offsets=chunk.offsets - first,
+        rejected=[replace(record, offset=record.offset - first) for record in chunk.rejected],
+    )

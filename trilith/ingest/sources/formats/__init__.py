@@ -1,0 +1,4 @@
+"""The readers of all file formats except delimited text.
+
+Interface: `columnar`, `jsonl`, `libsvm` and `tfrecord`.
+"""

@@ -1,0 +1,82 @@
+"""A fast path that parses JSON lines with Arrow, used only if the result equals the general parser's.
+
+Arrow creates no Python objects and releases the GIL. It does not validate skipped members, so msgspec does
+that first. Chunks with errors or mixed types go to the general parser, ingest.sources.formats.json_records.
+Benchmark: benchmarks.streams, follow_vs_pyarrow.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, cast
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.json as pj
+
+from trilith.ingest.arrow import table_to_batch
+
+# Smaller chunks are not worth the checks.
+LEAST_BYTES = 16 << 10
+_BLOCK_BYTES = 256 << 10
+_PLAIN = frozenset([pa.int64(), pa.float64(), pa.string(), pa.bool_(), pa.null()])
+# Parsers differ in how they treat lone surrogates.
+_SURROGATE = re.compile(rb"\\u[dD]")
+_NEWLINE, _RETURN, _OPENS, _CLOSES = b"\n\r{}"
+_check_objects = msgspec.json.Decoder(msgspec.defstruct("Any", [], gc=False)).decode_lines
+# A float64 represents every smaller integer exactly.
+_EXACT = 2.0**53
+
+
+def supports_fast_path(schema: pa.Schema) -> bool:
+    """Return whether the fast path supports a schema, which needs scalar top-level members."""
+    names = schema.names
+    is_flat = len(set(names)) == len(names) > 0 and not any("." in name for name in names)
+    return is_flat and _PLAIN.issuperset(schema.types)
+
+
+def try_fast_parse(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
+    """Parse JSON lines into columns with Arrow. Return None if the slower, general parser is needed."""
+    if not _has_one_object_per_line(data):
+        return None
+    try:
+        table = pj.read_json(
+            cast("Any", pa.BufferReader(data)),
+            pj.ReadOptions(block_size=_BLOCK_BYTES),
+            pj.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+        )
+    except pa.ArrowException:
+        return None
+    columns = table_to_batch(table)
+    return columns if all(map(_matches_general_parser, columns.columns)) else None
+
+
+def _has_one_object_per_line(data: bytes) -> bool:
+    if b"\\" in data and _SURROGATE.search(data):
+        return False
+    try:
+        if not data.isascii():
+            data.decode()
+        objects = len(_check_objects(data))
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return False
+    raw = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(raw == _NEWLINE)
+    lasts = ends - 1 - (raw[ends - 1] == _RETURN)
+    # Inside an object, `{` never follows `}`, so no object continues on the next line.
+    are_closed = (raw[lasts] == _CLOSES).all() and (raw[ends[:-1] + 1] == _OPENS).all()
+    return bool(are_closed) and objects == len(ends)
+
+
+def _matches_general_parser(column: Any) -> bool:
+    """Return whether the general JSON parser would produce the same type and values for this column."""
+    if column.null_count == len(column):
+        return bool(column.type == pa.null())
+    if column.type != pa.float64():
+        return True
+    values = column.drop_null().to_numpy()
+    has_fraction = (values != np.floor(values)).any()
+    return bool(
+        has_fraction and np.abs(values).max() < _EXACT and not np.signbit(values[values == 0]).any()
+    )

@@ -1,0 +1,104 @@
+"""Conversion of tf.train.Example messages to columns (docs/reference/input-data.md#tfrecord)."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from google.protobuf.struct_pb2 import Struct, Value
+from google.protobuf.wrappers_pb2 import BytesValue
+
+from trilith.base.arrays import I64, U8
+from trilith.ingest.arrow import filter_rows
+from trilith.ingest.kernels.tf_example import FLOATS, INTS, find_features, read_values
+from trilith.ingest.sources.text.records import printable_text
+from trilith.ingest.stream.events import EventChunk, RejectedRecord
+from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.values import unify_types
+from trilith.ps.stream import Span
+
+# The message for each fault code of the kernels.
+REASONS = (
+    "",
+    "a wrong checksum",
+    "not a valid tf.train.Example; convert other messages, such as Monolith's own, to that",
+    "a tf.train.SequenceExample or another message; write its lists as features of a tf.train.Example",
+)
+
+
+class ExampleParser:
+    """A thread-safe parser of the features `select`, or of all features if that is None."""
+
+    def __init__(self, select: Sequence[str] | None) -> None:
+        self._select = None if select is None else list(dict.fromkeys(select))
+        # A Struct has the wire format of Features, so these are examples with one name each.
+        maps = [Struct(fields={name: Value()}).SerializeToString() for name in select or ()]
+        self._table = _hash_names(*_join([BytesValue(value=m).SerializeToString() for m in maps]))
+
+    def parse(self, span: Span, offsets: I64, messages: Sequence[bytes]) -> EventChunk:
+        return self.parse_spans(span, offsets, *_join(messages))
+
+    def parse_spans(self, span: Span, offsets: I64, data: U8, spans: I64, faults: U8) -> EventChunk:
+        """Parse the messages at the ranges `spans` (int64[n, 2]), and reject those with a fault."""
+        if (names := self._select) is None:
+            parser = ExampleParser(feature_names(data, spans, faults))
+            return parser.parse_spans(span, offsets, data, spans, faults)
+        # The padding keeps the columns in different cache sets, and the array from being empty.
+        cells = np.zeros((len(names) + 1, len(spans) + 8), np.int64)
+        sizes = np.zeros((len(names), 4), np.int64)
+        find_features(data, spans, faults, self._table, cells, sizes)
+        columns = {n: _read_column(data, cells[i], sizes[i], faults) for i, n in enumerate(names)}
+        batch = pa.record_batch(columns or {"nothing": pa.nulls(len(spans))})
+        rejected = []
+        for row in np.flatnonzero(faults):
+            reason, text = REASONS[faults[row]], printable_text(bytes(data[slice(*spans[row])]))
+            rejected.append(RejectedRecord(span.partition, int(offsets[row]), reason, text))
+        if rejected:
+            offsets, batch = offsets[faults == 0], filter_rows(batch, faults == 0)
+        return EventChunk(span, offsets, batch if names else batch.select([]), rejected)
+
+
+def feature_names(data: U8, spans: I64, faults: U8) -> list[str]:
+    """Return the sorted names in the valid messages, and set the faults of the others."""
+    _hash_names(data, spans, faults)  # this table also has the names in invalid messages
+    table = _hash_names(data, spans, faults)
+    return sorted(bytes(data[a:b]).decode(errors="replace") for a, b in table[table[:, 1] > 0, 2:])
+
+
+def _join(messages: Sequence[bytes]) -> tuple[U8, I64, U8]:
+    data, bounds = bytearray().join(messages), np.cumsum([0, *map(len, messages)])
+    spans = np.column_stack([bounds[:-1], bounds[1:]])
+    return np.frombuffer(data, np.uint8), spans, np.zeros(len(spans), np.uint8)
+
+
+def _hash_names(data: U8, spans: I64, faults: U8) -> I64:
+    table = np.zeros((256, 4), np.int64)
+    while not find_features(data, spans, faults, table, table[:0], table[:0]):
+        table = np.zeros((4 * len(table), 4), np.int64)
+    return table
+
+
+def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
+    """Return a feature as scalars, or as lists if a record has several values. An empty list is null."""
+    parts: list[Any] = []
+    kinds = np.flatnonzero(sizes).tolist()
+    ends = np.empty((len(kinds), len(faults) + 1), np.int64)
+    for kind, own in zip(kinds, ends, strict=True):
+        words, out = np.empty(sizes[kind] + 1, np.int64), np.empty(sizes[kind], np.uint8)
+        out = out[: read_values(data, cells, kind, faults, own, words, out)]
+        if kind in (INTS, FLOATS):
+            parts.append(pa.array(words[1 : own[-1] + 1].copy() if kind == INTS else out.view("f")))
+            continue
+        buffers: Any = pa.array(words[: own[-1] + 1], "i4").buffers() + pa.array(out).buffers()[1:]
+        parts.append(pa.Array.from_buffers(pa.binary(), own[-1], buffers))
+        with suppress(pa.ArrowInvalid):
+            parts[-1] = parts[-1].cast(pa.string())
+    values = parts[0] if parts else pa.nulls(0)
+    if len(parts) > 1:  # the type differs between records, so restore the order of the records
+        rows = np.indices(ends[:, 1:].shape)[1].repeat(np.diff(ends).ravel())
+        values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(rows, kind="stable"))
+    lengths = np.diff(offsets := ends.sum(axis=0))
+    if lengths.max(initial=0) > 1:
+        return pa.ListArray.from_arrays(offsets, values, mask=pa.array(lengths == 0))
+    return values if lengths.all() else take_rows(values, np.where(lengths, offsets[:-1], -1))

@@ -1,0 +1,266 @@
+"""Read files in a reproducible random order, in bounded memory (docs/design/sources.md#shuffling)."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+import weakref
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from tempfile import SpooledTemporaryFile, gettempdir
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.ingest.arrow import arrow_array, concat_batches, decode_columns
+from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.sources.file_access.fingerprint import parse_partition_name
+from trilith.ingest.sources.file_access.parts import FilePart, RecordOrder
+from trilith.ingest.sources.ordering.order_check import check_order
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, KEY_BITS, EventChunk
+from trilith.ingest.stream.hashing import salted_hash
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.features.slates import is_in_slate, slate_keys
+from trilith.ps.stream import FILE_RECORD, Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64, U64
+    from trilith.ingest.sources.ordering.order_check import OrderFindings, Read
+    from trilith.ingest.stream.events import RejectedRecord
+
+# The records that are held before they are written to their buckets, and the size at which those go to disk.
+_HELD_BYTES, _SPOOLED_BYTES = 32 << 20, 16 << 20
+# A bucket holds about one chunk, unless that needs more buckets than this.
+_MOST_BUCKETS = 4_096
+# Counts are used per block of this many records, so a longer file keeps runs of neighbors together.
+COUNTS_BLOCK, _COUNTS_RUN = 1 << 18, 32
+
+
+@dataclass(frozen=True, slots=True)
+class ShuffleRule:
+    """How a job shuffles its new records.
+
+    columns, slate: See check_order(). is_forced: Whether to shuffle records that seem to be in a random order.
+    """
+
+    seed: int
+    columns: Mapping[str, bool]
+    slate: str | None = None
+    may_have_counts: bool = False
+    is_forced: bool = False
+    time: str | None = None  # see RecordOrder
+
+
+class _Piece(NamedTuple):
+    """Records by their numbers in the file. Those that are neither a row nor rejected are skipped."""
+
+    numbers: I64
+    keys: I64
+    rows: pa.RecordBatch
+    rejected: list[RejectedRecord]
+
+
+class _Bucket(NamedTuple):
+    """One piece of a range of keys: its number of records, and its place in the temporary file."""
+
+    records: int
+    position: int
+
+
+class Shuffler:
+    """The random order of one source's files. Thread-safe.
+
+    Each record gets a random key. A partition's first read spreads its records over buckets of keys in a
+    temporary file, and every read then sorts one bucket at a time. Without a rule, no new records are shuffled.
+    """
+
+    def __init__(self, rule: ShuffleRule | None = None) -> None:
+        self.rule = rule
+        self._findings: dict[tuple[str, ...], OrderFindings] = {}
+        self._buckets: dict[str, list[list[_Bucket]]] = {}
+        self._lock = threading.Lock()
+        self._partition_locks: dict[str, threading.Lock] = {}
+        self._file = SpooledTemporaryFile(_SPOOLED_BYTES)  # noqa: SIM115  # it lives as long as the source
+        weakref.finalize(self, self._file.close)
+
+    def choose_order(
+        self, files: Sequence[str], known: Iterable[str], read: Read
+    ) -> RecordOrder | None:
+        """Return the order of new records, or None for file order. `files` are those that no run has read."""
+        rule = self.rule
+        if rule is None:
+            return None
+        if rule.time is not None:
+            return RecordOrder(rule.seed, slate=rule.slate, time=rule.time)
+        is_ordered, files_differ, _ = self._check_order(rule, files, read)
+        if is_ordered or rule.is_forced or any(FilePart.from_name(name).order for name in known):
+            return RecordOrder(rule.seed, 1, files_differ, rule.slate)
+        return None
+
+    def drifting_columns(self, partitions: Iterable[str], read: Read) -> Sequence[str]:
+        """Return the columns whose change from the first records to the last is hidden by the shuffle."""
+        parts = map(FilePart.from_name, partitions)
+        files = dict.fromkeys(part.file for part in parts if part.order and not part.order.time)
+        return () if self.rule is None else self._check_order(self.rule, [*files], read).drifting
+
+    def _check_order(self, rule: ShuffleRule, files: Sequence[str], read: Read) -> OrderFindings:
+        if (key := tuple(files)) not in self._findings:
+            self._findings[key] = check_order(read, files, rule.columns, rule.slate)
+        return self._findings[key]
+
+    def name_part(self, part: FilePart, order: RecordOrder) -> FilePart:
+        """Return a bounded range of new records with its order."""
+        is_long = (part.end or 0) - part.first > COUNTS_BLOCK
+        has_runs = is_long and self.rule is not None and self.rule.may_have_counts
+        return replace(part, order=replace(order, run=_COUNTS_RUN) if has_runs else order)
+
+    def read(
+        self, partition: str, begin: int, in_file_order: Callable[[], Iterator[EventChunk]]
+    ) -> Iterator[EventChunk]:
+        """Yield a shuffled partition's chunks from the offset `begin`. Raises SourceError."""
+        part, at = FilePart.from_name(partition), 0
+        size = (part.end or 0) - part.first
+        if begin > size:
+            raise CutShortError(partition, begin, part.file, size)
+        if begin == size:
+            return
+        try:
+            with self._partition_locks.setdefault(partition, threading.Lock()):
+                if partition not in self._buckets:
+                    self._buckets[partition] = self._write_buckets(part, size, begin, in_file_order)
+            for bucket in self._buckets[partition]:
+                first, at = at, at + sum(piece.records for piece in bucket)
+                if at > max(begin, first):
+                    pieces = [self._load(piece.position) for piece in bucket]
+                    yield _sorted_chunk(_join(pieces), Span(partition, max(begin, first), at))
+        except OSError as error:
+            raise SourceError(
+                partition,
+                begin,
+                f"cannot shuffle through a temporary file in {gettempdir()}: {error.strerror or error}; "
+                "set TMPDIR to a folder with more free space",
+            ) from error
+
+    def _write_buckets(
+        self, part: FilePart, size: int, begin: int, read: Callable[[], Iterator[EventChunk]]
+    ) -> list[list[_Bucket]]:
+        count = min(-(-size // DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
+        buckets: list[list[_Bucket]] = [[] for _ in range(count)]
+        held, held_bytes, end = list[_Piece](), 0, 0
+        ties = _tie_bounds(read(), part, size) if part.order and part.order.time else None
+        for chunk in read():
+            held.append(_with_keys(chunk, part, ties))
+            held_bytes += held[-1].rows.nbytes + 2 * held[-1].keys.nbytes
+            end = chunk.span.end
+            if held_bytes >= _HELD_BYTES or end == size:
+                for number, piece in _split(_join(held), count):
+                    with self._lock:
+                        buckets[number].append(_Bucket(len(piece.keys), self._file.seek(0, 2)))
+                        pickle.dump(piece, self._file)
+                held, held_bytes = [], 0
+        if end < size:  # the order of the other records would change
+            raise SourceError(
+                part.name,
+                begin,
+                f"the file had {part.end} records when it was shuffled, and now has fewer; restore it, or "
+                "remove it to train without its other records",
+            )
+        return buckets
+
+    def _load(self, position: int) -> _Piece:
+        with self._lock:
+            self._file.seek(position)
+            piece: _Piece = pickle.load(self._file)  # noqa: S301  # only this object can open the file
+        return piece
+
+
+def _column_keys(rows: pa.RecordBatch, name: str | None, part: FilePart) -> U64:
+    if rows.num_rows and name not in rows.schema.names:
+        problem = f"its shuffle keeps each {name} together; restore that column until the file is finished"
+        raise SourceError(part.name, 0, problem)
+    return slate_keys(rows, [name or ""], USUAL_MISSING)
+
+
+def _tie_bounds(chunks: Iterator[EventChunk], part: FilePart, size: int) -> I64:
+    """Return the offsets between the runs of equal times, from 0 to `size`. A missing time ends no run."""
+    bounds, last = [np.array([0, size])], np.zeros(1, np.uint64)
+    for chunk in chunks:
+        times = _column_keys(chunk.columns, part.order.time if part.order else None, part)
+        last = np.append(last[-1:], times[is_in_slate(times)])
+        bounds.append(chunk.offsets[is_in_slate(times)][np.diff(last) != 0])
+    return np.unique(np.concatenate(bounds))
+
+
+def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
+    """Give each record a random key, which is the same for all records of a slate, in any file."""
+    order, rows = part.order, decode_columns(chunk.columns)
+    assert order is not None  # noqa: S101  # only shuffled parts get here
+    numbers: I64 = np.arange(chunk.span.begin, chunk.span.end) + part.first
+    name, fingerprint = parse_partition_name(part.file)
+    content = name if fingerprint is None else fingerprint.digest
+    keys = salted_hash(
+        np.full(1, xxh3_64_intdigest(content.encode()), np.uint64),
+        (numbers // order.run).view(np.uint64),
+    )
+    if order.slate is not None:
+        slates = _column_keys(rows, order.slate, part)
+        has_slate = is_in_slate(slates)
+        keys[chunk.offsets[has_slate] - chunk.span.begin] = slates[has_slate]
+    keys = salted_hash(keys, order.seed) >> np.uint64(64 - KEY_BITS)
+    if ties is not None:  # scale the keys of each tie into its share of their range
+        tie = ties.searchsorted(numbers - part.first, "right") - 1
+        first, end = (ties[tie + side] * ((1 << KEY_BITS) // ties[-1]) for side in (0, 1))
+        keys = (first + (keys / (1 << KEY_BITS) * (end - first)).astype(np.int64)).view(np.uint64)
+    rows = rows.append_column(FILE_RECORD, arrow_array(chunk.offsets + part.first))
+    rejected = [replace(bad, in_file=bad.offset + part.first) for bad in chunk.rejected]
+    return _Piece(numbers, keys.view(np.int64), rows, rejected)
+
+
+def _join(pieces: Sequence[_Piece]) -> _Piece:
+    numbers, keys, rows, rejected = zip(*pieces, strict=True)
+    columns = concat_batches([own for own in rows if own.num_rows] or rows[:1])
+    every = [bad for own in rejected for bad in own]
+    return _Piece(np.concatenate(numbers), np.concatenate(keys), columns, every)
+
+
+def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
+    """Yield the records of each of `count` equal ranges of keys that has any, in file order."""
+    buckets, first = piece.keys * count >> KEY_BITS, piece.numbers[0]
+    row_of = np.full(len(buckets), -1)
+    row_of[piece.rows[FILE_RECORD].to_numpy() - first] = np.arange(piece.rows.num_rows)
+    rejected: dict[int, list[RejectedRecord]] = {}
+    for bad in piece.rejected:
+        rejected.setdefault(int(buckets[bad.in_file - first]), []).append(bad)
+    order = np.argsort(buckets.astype(np.int16), kind="stable")
+    bounds = buckets[order].searchsorted(np.arange(count + 1)).tolist()
+    for number, (begin, end) in enumerate(pairwise(bounds)):
+        if len(own := order[begin:end]):
+            rows = piece.rows.take(arrow_array(row_of[own][row_of[own] >= 0]))
+            yield (
+                number,
+                _Piece(piece.numbers[own], piece.keys[own], rows, rejected.get(number, [])),
+            )
+
+
+def _sorted_chunk(bucket: _Piece, span: Span) -> EventChunk:
+    """Sort a bucket by key, and return its last records as the chunk `span`."""
+    order = np.argsort(bucket.keys, kind="stable")
+    offsets = np.empty(len(order), np.int64)
+    offsets[order] = np.arange(span.end - len(order), span.end)
+    of_rows = offsets[bucket.numbers.searchsorted(bucket.rows[FILE_RECORD].to_numpy())]
+    rows = np.argsort(of_rows)[np.count_nonzero(of_rows < span.begin) :]
+    places = offsets[bucket.numbers.searchsorted([bad.in_file or 0 for bad in bucket.rejected])]
+    rejected = [
+        replace(bucket.rejected[at], partition=span.partition, offset=int(places[at]))
+        for at in np.argsort(places)
+        if places[at] >= span.begin
+    ]
+    size = span.end - span.begin
+    skipped, keys = size - len(rows) - len(rejected), bucket.keys[order[-size:]]
+    columns = bucket.rows.take(arrow_array(rows))
+    return EventChunk(span, of_rows[rows], columns, rejected, skipped, keys=keys)

@@ -1,0 +1,4 @@
+"""Split text into numbered records, for all text formats.
+
+Interface: `records` and `last_line`.
+"""
