@@ -106,7 +106,8 @@ class AdmissionFilter:
         thresholds = [p.occurrences for p in slots.values() if isinstance(p, AdmitAfter)]
         self._needs_counts = any(n > 1 for n in thresholds)
         self._can_grow = self._needs_counts and remembered_fids is None
-        lines, most = 1, remembered_fids or DEFAULT_REMEMBERED_FIDS
+        lines = 1
+        most = remembered_fids or DEFAULT_REMEMBERED_FIDS
         while self._needs_counts and lines * sketch.KEYS_PER_LINE < most:
             lines *= 2
         # Address space is reserved for the largest size, so that growth moves nothing.
@@ -148,7 +149,8 @@ class AdmissionFilter:
         """
         if not self._can_grow:
             return
-        lines, limit = self._line_count, self._clock.item(sketch.KEY_LIMIT)
+        lines = self._line_count
+        limit = self._clock.item(sketch.KEY_LIMIT)
         is_needed = 2 * self._clock.item(sketch.KEYS) >= limit
         if is_needed and lines < self._max_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
             self._set_line_count(2 * lines)
@@ -276,13 +278,12 @@ class AdmissionFilter:
             self.mark_all_changed()
             return
         # Find the oldest unexpired period of each filter. Period 0 marks a line that was never written.
-        here, theirs = max(self._clock[sketch.PERIOD] - 1, 1), other._clock[sketch.PERIOD] - 1
+        here = max(self._clock[sketch.PERIOD] - 1, 1)
+        theirs = other._clock[sketch.PERIOD] - 1
         for begin in range(0, self._line_count, _COMPARED_LINES):
             part = slice(begin, min(begin + _COMPARED_LINES, self._line_count))
-            mine, its = (
-                self._cells_by_line[part].view(np.uint64),
-                other._cells_by_line[part].view(np.uint64),
-            )
+            mine = self._cells_by_line[part].view(np.uint64)
+            its = other._cells_by_line[part].view(np.uint64)
             differ = (mine != its).any(axis=1)
             differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < theirs)
             octets = np.packbits(differ, bitorder="little")

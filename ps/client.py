@@ -193,7 +193,8 @@ class RoutingClient(ShardHandle):
     def split(self, push: Push) -> list[Push]:
         """Return each shard's part of a push."""
         rows = self._split_rows(push.rows)
-        dense, state = self._split_dense(push.dense), self._split_state(push.state)
+        dense = self._split_dense(push.dense)
+        state = self._split_state(push.state)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
         origins = [_origin_for_shard(push.origin, at) for at in range(len(self.shards))]
         # dataclasses.replace() is several times slower, and this runs thousands of times per second.

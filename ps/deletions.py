@@ -32,7 +32,8 @@ class Deletions:
 
     def with_ids(self, added: Mapping[str, U64], purged_at: int = 0) -> Deletions:
         """Return a copy that lists these IDs. Those without an epoch get `purged_at`."""
-        ids, epochs = dict(self.ids), dict(self.purged_at)
+        ids = dict(self.ids)
+        epochs = dict(self.purged_at)
         for name, new in added.items():
             ids[name], first = np.unique(np.append(ids.get(name, new[:0]), new), return_index=True)
             at = epochs[name] = np.append(epochs.get(name, new[:0]), np.zeros_like(new))[first]

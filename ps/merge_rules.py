@@ -115,7 +115,8 @@ class KeepLatest(MergeRule):
         is_later = np.ones(len(rows), np.bool_)
         # Compare from the least significant word to the most significant.
         for word in (-2, -1, 0):
-            own, other = rows[:, word].view(np.uint32), updates[:, word].view(np.uint32)
+            own = rows[:, word].view(np.uint32)
+            other = updates[:, word].view(np.uint32)
             is_later = np.where(own == other, is_later, other > own)
         return np.where(is_later[:, None], updates, rows)
 

@@ -64,7 +64,8 @@ def populate_pages(memory: npt.NDArray[Any], size_bytes: int) -> None:
 
     The contents do not change, so another thread may write to the memory at the same time.
     """
-    begin, end = memory.ctypes.data, memory.ctypes.data + min(size_bytes, memory.nbytes)
+    begin = memory.ctypes.data
+    end = memory.ctypes.data + min(size_bytes, memory.nbytes)
     # Commit one huge page at a time, because each call blocks mmap and munmap in all threads.
     for at in range(begin, end, HUGE_PAGE_BYTES):
         if not commit_pages(at, min(HUGE_PAGE_BYTES, end - at)):

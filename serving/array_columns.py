@@ -74,7 +74,8 @@ def encode_batch(batch: pa.RecordBatch) -> tuple[list[str], dict[int, Encoded]]:
 @lru_cache(16)
 def _group_numbers(serialized: bytes) -> tuple[list[str], list[list[int]]]:
     """Return a schema's names, and the indices of the columns of each numeric type."""
-    schema, groups = pa.ipc.read_schema(pa.py_buffer(serialized)), defaultdict(list)
+    schema = pa.ipc.read_schema(pa.py_buffer(serialized))
+    groups = defaultdict(list)
     for at, kind in enumerate(schema.types):
         if pt.is_integer(kind) or pt.is_floating(kind):
             groups[kind].append(at)
@@ -118,13 +119,15 @@ def _flatten_arrow(columns: list[Any]) -> tuple[Any, I64 | None, bool]:
     """
     chunks = ([column] if isinstance(column, pa.Array) else column.chunks for column in columns)
     values: Any = to_simplest_type(pa.concat_arrays([chunk for part in chunks for chunk in part]))
-    lengths, has_lists = None, is_list(values.type)
+    lengths = None
+    has_lists = is_list(values.type)
     if type(values) in (pa.ListArray, pa.LargeListArray) and not values.null_count:
         # Concatenation has removed any values outside the lists.
         values, lengths = to_simplest_type(values.values), np.diff(values.offsets.to_numpy())
     elif has_lists or values.null_count:
         lists = as_lists(values)
-        values, lengths = lists.values, np.diff(lists.offsets)
+        values = lists.values
+        lengths = np.diff(lists.offsets)
     if values.null_count:
         raise TypeError
     return values if pt.is_string(values.type) else values.to_numpy(), lengths, has_lists
@@ -160,13 +163,16 @@ def _encode_group(
         bounds = np.zeros_like(rows)
         lengths.reshape(count, size).sum(axis=1).cumsum(out=bounds[1:])
     if not isinstance(values, np.ndarray):
-        number, parts = _STRINGS, _encode_strings(values, bounds)
+        number = _STRINGS
+        parts = _encode_strings(values, bounds)
     elif values.ndim > 1:
         raise TypeError
     elif values.dtype.kind == "f":
-        number, parts = _NUMBERS, _split(values.astype("<f8").view(np.uint8), 8 * bounds)
+        number = _NUMBERS
+        parts = _split(values.astype("<f8").view(np.uint8), 8 * bounds)
     elif values.dtype.kind == "i" or (values.dtype.kind == "u" and int(values.max()) < 1 << 63):
-        number, parts = _INTS, _split(*_encode_varints(values, bounds))
+        number = _INTS
+        parts = _split(*_encode_varints(values, bounds))
     else:
         raise TypeError
     tails = [b""] * count

@@ -114,7 +114,8 @@ class Prediction:
             )
         width = NormalDist().inv_cdf((1 + share) / 2) * self.deviations
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
-        low, high = odds * np.exp(-width), odds * np.exp(width)
+        low = odds * np.exp(-width)
+        high = odds * np.exp(width)
         return low / (1 + low), high / (1 + high)
 
     @property

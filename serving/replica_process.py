@@ -287,7 +287,8 @@ class ReplicaProcess:
     def hello(self) -> ReplicaHeartbeat:
         # Omit heartbeat failures, since they are over once the coordinator reads this.
         fault = self._fault or self.replication.fault
-        exchange, server = self._exchange, self.server
+        exchange = self._exchange
+        server = self.server
         withdrawals_version = self.withdrawals.current.version
         deletions_version = self._applied_deletions_version
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
@@ -401,7 +402,8 @@ class ReplicaProcess:
         if self.withdrawals.update(desired.withdrawals):
             self.request_heartbeat()  # the coordinator waits for this confirmation
         self._apply_deletions(desired.deletions)
-        models, wanted = self._models, desired.models or self._desired_models
+        models = self._models
+        wanted = desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None and (desired.models or wanted.held != held):
             self._desired_models = replace(wanted, held=held, deletions=self._deletions)

@@ -141,9 +141,12 @@ def serialize_packed(
         names, encoded = encode_batch(candidates)
         columns = {at: candidates.column(at) for at in range(len(names)) if at not in encoded}
     elif isinstance(candidates, pa.Table):
-        names, encoded, columns = candidates.schema.names, {}, dict(enumerate(candidates.columns))
+        names = candidates.schema.names
+        encoded = {}
+        columns = dict(enumerate(candidates.columns))
     else:
-        names, encoded = [*candidates], {}
+        names = [*candidates]
+        encoded = {}
         columns = {at: values for at, (_, values) in enumerate(candidates.items())}
     parts: list[bytes | memoryview] = [_serialize_context(context, keep_empty=True)]
     encoded |= encode_arrays(columns)
@@ -173,7 +176,8 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
     """Return a PackedFeatures message with a column for each value but None. Raises FeatureValueError."""
     # Creating a message takes longer than serializing it, so all integer columns use the same one.
     ints = pb.Ints()
-    integers, parts = ints.values, list[bytes]()
+    integers = ints.values
+    parts = list[bytes]()
     for name, given in context.items():
         value = given if type(given) in _FIELDS or type(given) is list else _to_python(given)
         kind = type(value)

@@ -75,7 +75,9 @@ def source_tree_build(root: Path) -> Build:
         )
     if found is None:
         return Build(f"{RELEASE}.dev{_format_timestamp(_newest_mtime_s(root))}+unknown", None)
-    commit, time_s, changes = found["hash"][:8], int(found["time_s"]), ""
+    commit = found["hash"][:8]
+    time_s = int(found["time_s"])
+    changes = ""
     if logged:
         # Rebased commits share timestamps and clocks differ, so count each commit as later than its parent.
         times = _run_git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""

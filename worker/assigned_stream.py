@@ -134,7 +134,8 @@ class AssignedStream:
 
         Records that all shards had applied before claim_partitions() are treated as included.
         """
-        counted, all_had = dict(self.ledger.positions), min_positions(self.states)
+        counted = dict(self.ledger.positions)
+        all_had = min_positions(self.states)
         for name in self._partition_names():
             if name in all_had:
                 counted[name] = max(all_had[name], counted.get(name, 0))
@@ -172,7 +173,8 @@ class AssignedStream:
         )
         client = RoutingClient(shards)
         self.states = client.positions_by_shard()  # step 2
-        newest, self.reached = self._max_shard_positions(), min_positions(self.states)
+        newest = self._max_shard_positions()
+        self.reached = min_positions(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
         self._resolve_unacknowledged(self.reached)
         self._is_settled = True
@@ -213,7 +215,8 @@ class AssignedStream:
         This worker's unacknowledged pushes before these offsets were applied after all, so it adds them to its own
         metrics. It discards its later unacknowledged pushes.
         """
-        reached, uneven = dict(self.reached), dict(self.uneven)
+        reached = dict(self.reached)
+        uneven = dict(self.uneven)
         self._resolve_unacknowledged(counted)
         self.reached, self.uneven = reached, uneven  # restore them, as some shards may still lag
         self.forget_uncertain_pushes()
@@ -266,7 +269,8 @@ def _drop_already_counted(
     A live stream that is read again after a shard's restore gets different batch boundaries. A batch may therefore
     contain both records that the metrics already include and new ones.
     """
-    spans, probabilities = prepared.batch.spans, learned.probabilities
+    spans = prepared.batch.spans
+    probabilities = learned.probabilities
     if probabilities is None or all(span.begin >= counted.get(span.partition, 0) for span in spans):
         return prepared, learned
     rows = prepared.records.rows_from_offsets(counted)

@@ -132,7 +132,8 @@ class BatchLoop:
         return self._chosen[1]
 
     def _request(self, stream: AssignedStream, **options: Any) -> StreamRequest:
-        own, states = stream.assignment, stream.offsets_with_retired
+        own = stream.assignment
+        states = stream.offsets_with_retired
         return StreamRequest(own.partitions, states, own.skips, deletions=self.deletions, **options)
 
     def _scan(self, stream: AssignedStream, client: RoutingClient) -> Scan:
@@ -184,7 +185,9 @@ class BatchLoop:
         client: RoutingClient,
     ) -> bool:
         """Train on each remaining pass, step by step. Return False if interrupted."""
-        own, pacing, until = stream.assignment, request.pacing, request.until
+        own = stream.assignment
+        pacing = request.pacing
+        until = request.until
         backlog = self._stages.backlog
         backlog.reset()
         is_loop = self._settings.metrics.loop is not None
@@ -241,7 +244,8 @@ class BatchLoop:
         self, stream: AssignedStream, learner: Learner, ahead: Prefetcher[Ready], wait_s: float
     ) -> Ready | None:
         clock = self._stages.clock
-        began_s, self._stages.at = clock.monotonic_s(), "read"
+        began_s = clock.monotonic_s()
+        self._stages.at = "read"
         try:
             ready = ahead.next_with_timeout(wait_s)
         except Exception:  # StopIteration at the end of the pass, or a read error

@@ -34,8 +34,11 @@ class EarlyStopping:
     """One worker's held-out batches and its decision to stop. Such a worker never takes turns (cluster.coordinator.partitions.sharing)."""
 
     def __init__(self, stream: AssignedStream, client: RoutingClient, passes: int) -> None:
-        self._stream, self._client, self._passes = stream, client, passes
-        self._own_partitions, self._examples = stream.assignment.partitions, 0
+        self._stream = stream
+        self._client = client
+        self._passes = passes
+        self._own_partitions = stream.assignment.partitions
+        self._examples = 0
         self._ends = {name: stream.reached.get(name, 0) for name in self._own_partitions}
         self._held_out_batches: deque[PreparedBatch] = deque()
         self._until: Positions = {}
@@ -85,7 +88,9 @@ class EarlyStopping:
 
     def _holdout_offsets(self) -> Positions:
         """Return the offsets at which the held-out records begin in each pass, or nothing if there are too few."""
-        stream, held, last = self._stream, self._held_out_batches, self._passes - 1
+        stream = self._stream
+        held = self._held_out_batches
+        last = self._passes - 1
         records = self._records_remaining(_offsets_for_passes(self._ends, [last]))
         if not records:
             return {}
@@ -93,7 +98,8 @@ class EarlyStopping:
             at for name, at in (stream.reached | self._ends).items() if not pass_number(name)
         )
         now = PassProgress(sum(first_pass), self._own_partitions[0], self._passes, records)
-        saved, size = stream.ledger.passes, sum(map(_record_count, held))
+        saved = stream.ledger.passes
+        size = sum(map(_record_count, held))
         if saved and (saved.stream_end, saved.partition) == (now.stream_end, now.partition):
             now = saved._replace(passes=self._passes)  # resume
         while held and size - _record_count(held[0]) >= _HELD_SHARE * now.records:

@@ -81,8 +81,11 @@ class LearnerFactory:
     def __init__(
         self, model: Model, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
     ) -> None:
-        self._model, self._parts, self._layout = model, parts, parts.layout
-        self._settings, self.stages = settings, stages
+        self._model = model
+        self._parts = parts
+        self._layout = parts.layout
+        self._settings = settings
+        self.stages = stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
         self._dense: DensePull = True
@@ -92,7 +95,8 @@ class LearnerFactory:
         if parts.make_recommender is not None:
             from trilith.worker.learning import retrieval_sampler
 
-            recommender, k = parts.make_recommender(), settings.metrics.ndcg_at
+            recommender = parts.make_recommender()
+            k = settings.metrics.ndcg_at
             self._sampler = retrieval_sampler.RetrievalSampler(recommender, k)
 
     def make_learner(
@@ -119,8 +123,10 @@ class LearnerFactory:
         For a model with several labels, the result is the geometric mean of the labels' totals.
         A module whose loss() is not calibrated is measured by that loss instead.
         """
-        spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
-        of_numbers, total = [head for _, head in spec.heads] or spec.of_numbers, np.zeros(1)
+        spec = self._settings.metrics
+        lookups = LookupBuilder(self._layout.tables)
+        of_numbers = [head for _, head in spec.heads] or spec.of_numbers
+        total = np.zeros(1)
         held = [part for part in batches if part.batch.size]
         if spec.ranked:
             # A training step costs about three predictions.
@@ -147,7 +153,8 @@ class LearnerFactory:
     def _compute_own_loss(self, client: RoutingClient, held: Sequence[PreparedBatch]) -> float:
         from trilith.model.models.pytorch.loss import LATEST_LOSS
 
-        total, builder = 0.0, LookupBuilder(self._layout.tables)
+        total = 0.0
+        builder = LookupBuilder(self._layout.tables)
         for part in held:
             examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=builder)
             Enrichment(self._parts.enrichers).run(examples, client.pull)
@@ -170,7 +177,8 @@ class LearnerFactory:
 
         Returns a dict from each example's key (PreparedBatch.example_keys()) to its predictions, one per label.
         """
-        seen, lookups = prepared.counted, LookupBuilder(self._layout.tables)
+        seen = prepared.counted
+        lookups = LookupBuilder(self._layout.tables)
         rows = np.flatnonzero(np.isin(seen.groups, slates))
         batch = replace(select_rows(seen.batch, rows), labels=None)
         offsets = Examples.for_training(batch, seen.groups[rows]).slates
@@ -192,9 +200,11 @@ class LearnerFactory:
         """
         if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
             return {}
-        seen, scratch = prepared.counted, RoutingClient([*map(Shard, self._parts.shards)])
+        seen = prepared.counted
+        scratch = RoutingClient([*map(Shard, self._parts.shards)])
         first = len(seen.groups) * 4 // 5
-        slates, now_us = seen.groups[first:], int(seen.batch.event_ts_us[first])
+        slates = seen.groups[first:]
+        now_us = int(seen.batch.event_ts_us[first])
         predict = partial(self.predict_slates, prepared=prepared, slates=slates, now_us=now_us)
         if predict(scratch) != predict(client):
             return {}  # the model has imported weights
@@ -235,18 +245,22 @@ class LearnerFactory:
         return StepRunner(steps, learner, in_flight, pacing)
 
     def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
-        settings, stages, model = self._settings, self.stages, self._model
+        settings = self._settings
+        stages = self.stages
+        model = self._model
         if self._parts.plans_pushes:
             from trilith.worker.learning.recommender_learner import RecommenderLearner
 
             return RecommenderLearner(client, generation, stages)
-        compensation, is_alone = None, pacing.share == 1
+        compensation = None
+        is_alone = pacing.share == 1
         self._dense = "views" if is_alone else True
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
         Pipeline.from_model(model).set_stream_share(pacing.share)
-        shards, is_local = len(client.shards), has_local_shard(client)
+        shards = len(client.shards)
+        is_local = has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
             # Per-example learners do not pipeline, so their gradients are stale only if there are other workers.

@@ -52,7 +52,8 @@ class Lookahead:
         stream: AssignedStream,
         pacing: Pacing,
     ) -> None:
-        self._read, self._ahead = read, ahead
+        self._read = read
+        self._ahead = ahead
         self._learners = learners
         self._age = stream.ledger.examples  # the examples trained on, as far as the worker knows
         self._sample_size = _LARGE_MODEL_EXAMPLES if learners.has_large_layers else _SAMPLE_EXAMPLES
@@ -73,12 +74,14 @@ class Lookahead:
             self._held, self._held_s = ready, 0.0 if is_compiling() else self._held_s + _POLL_S
             self._learners.stages.at = "read"
             return None
-        self._held, self._held_s = None, 0.0
+        self._held = None
+        self._held_s = 0.0
         return self._attach_predictions(ready, upcoming)
 
     def _batches_needed(self, prepared: PreparedBatch) -> int | None:
         """Return how many batches after this one a check needs to see, or None if no check is due."""
-        age, size = max(self._age, prepared.records.begin), prepared.batch.size
+        age = max(self._age, prepared.records.begin)
+        size = prepared.batch.size
         if not age and size > _LEAST_AGE:
             return 2
         if age < _LEAST_AGE or _checks_until(age) == _checks_until(age + size):
@@ -87,7 +90,8 @@ class Lookahead:
 
     def _attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
         """Return the next batch, with the predictions of its check if one is due. `upcoming` follows that batch."""
-        prepared, needed = ready.prepared, self._batches_needed(ready.prepared)
+        prepared = ready.prepared
+        needed = self._batches_needed(ready.prepared)
         age = max(self._age, prepared.records.begin)
         self._age = age + prepared.batch.size
         # An early check is skipped if the stream is three times as long, because later checks would outweigh it.
@@ -102,7 +106,8 @@ class Lookahead:
     def _predict_sample(
         self, current: PreparedBatch, upcoming: Sequence[Ready], age: int
     ) -> dict[int, list[float]]:
-        size, now_us = current.batch.size, int(current.batch.event_ts_us.min())
+        size = current.batch.size
+        now_us = int(current.batch.event_ts_us.min())
         # The current batch is the last resort, because its neighbors were just trained on.
         batches = [each.prepared for each in upcoming[: int(_AHEAD_SHARE * age) // size]] or [
             current

@@ -95,17 +95,20 @@ class WorkerLoop:
         unread: Returns why the source is currently unreadable, or None.
         reports_examples: Whether heartbeats carry a sample of recent examples, for the job's store.
         """
-        stages, layout = StageTimer(clock), parts.layout
+        stages = StageTimer(clock)
+        layout = parts.layout
         self.identity = identity
         self._settings = settings
-        self._beat_s, self._state_every_s = beat_s, state_every_s
+        self._beat_s = beat_s
+        self._state_every_s = state_every_s
         self._clock = clock
         self._stages = stages
         self._batch_loop = BatchLoop(make_model(), parts, open_stream, settings, stages)
         self._quarantine = Quarantine(settings.quarantine)
         self._on_batch = on_batch
         self._on_scored = on_scored
-        frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
+        frozen_s = settings.metrics.frozen_s
+        share = settings.metrics.frozen_share
         self._frozen = (
             None if frozen_s is None else FrozenModel(frozen_s, make_model(), layout, share)
         )
@@ -172,7 +175,8 @@ class WorkerLoop:
         If a checkpoint has requested this worker's state, report it first. Block while the instructions say to wait.
         """
         while True:
-            seen, now = self._heartbeats.received, self._heartbeats.desired_state
+            seen = self._heartbeats.received
+            now = self._heartbeats.desired_state
             if now is None:
                 return None
             if now.state_request != self._responded_request:
@@ -187,7 +191,8 @@ class WorkerLoop:
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired_state:
             return  # a newer desired state has arrived
-        stream, assignment = self._stream, desired.assignment
+        stream = self._stream
+        assignment = desired.assignment
         if (assignment and assignment.generation) != (stream and stream.assignment.generation):
             self._switch_assignment(assignment)
             return
@@ -241,7 +246,9 @@ class WorkerLoop:
                 logger.warning("could not report the last batches; the job's metrics omit them")
         self._releasing_since_s = None
         before = self._stream
-        self._stream, self._has_ended, self._stop_reason = None, False, None
+        self._stream = None
+        self._has_ended = False
+        self._stop_reason = None
         self._attempts = self._invalid_records = 0
         self._sample_reporter = None
         if assignment is None:
@@ -283,7 +290,8 @@ class WorkerLoop:
     ) -> None:
         """Acquire the partitions and train. Before a pause, train only until lagging shards catch up."""
         leaders = [leader for leader in desired.routing_table.leaders if leader is not None]
-        self._has_ended, self._leaders = False, ()
+        self._has_ended = False
+        self._leaders = ()
         suspects: list[int] = []
         try:
             with self._connections.cancelable_handles(leaders) as shards:

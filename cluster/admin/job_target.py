@@ -241,7 +241,8 @@ class JobTarget:
         from trilith.cluster.coordinator.deletion.forgetting import forget
 
         self._check_running("forget")
-        job, model = self._job, describe_model(self._job.layout.specs)
+        job = self._job
+        model = describe_model(self._job.layout.specs)
         resolved = resolve_ids(model, feature, ids, job.plan.definition)
         count = sum(map(len, resolved.values()))
         checkpoints = [] if job.plan.store is None else self.checkpoints()

@@ -102,7 +102,8 @@ class ReportCodec:
     """Converts between a report class and its message. Raises TypeError if their fields differ."""
 
     def __init__(self, report: type[Any], message: type[Message]) -> None:
-        self.report, self.message = report, message
+        self.report = report
+        self.message = message
         described = message.DESCRIPTOR.fields_by_name
         self._names = [field.name for field in fields(report)]
         if unpaired := set(self._names) ^ set(described):

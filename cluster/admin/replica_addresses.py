@@ -62,4 +62,5 @@ class AddressWriter:
                     logger.warning("cannot save the replicas' addresses; retrying: %s", error)
                 self._has_failed = True
             else:
-                self._written_addresses, self._has_failed = addresses, False
+                self._written_addresses = addresses
+                self._has_failed = False

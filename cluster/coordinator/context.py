@@ -120,7 +120,8 @@ class Lifecycle:
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
-        self.stopped, self.woken = threading.Event(), threading.Event()
+        self.stopped = threading.Event()
+        self.woken = threading.Event()
         self.replaced: PsError | None = None
 
     def stop_if_replaced(self, error: Exception) -> bool:

@@ -216,7 +216,8 @@ class Coordinator:
         self.operations = OperationTracker(clock, notify)
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
-        self._is_new, self._is_successor = recovery.is_new, successor
+        self._is_new = recovery.is_new
+        self._is_successor = successor
         self._heartbeats = HeartbeatHandler(
             self.job, self.supervisor, self.checkpoints, self.models, self.withdrawals
         )

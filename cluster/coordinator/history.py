@@ -76,7 +76,8 @@ class HistorySwitch:
 
     def run(self) -> None:
         """Run until the coordinator stops, switching to the live stream whenever historical data ends."""
-        job, has_looked = self._job, False
+        job = self._job
+        has_looked = False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
                 job.lifecycle.stopped.wait(_POLL_S)
@@ -150,7 +151,8 @@ class HistorySwitch:
             return None
         length_us = max(1, self._source.until_us - self._first_us)
         first = min(1.0, max(0.0, (sum(times) / len(times) - self._first_us) / length_us))
-        passes, records = self._job.plan.train.passes, [0, 0]
+        passes = self._job.plan.train.passes
+        records = [0, 0]
         for name, at in self._job.members.metrics_positions.items():
             if parse_stage_partition(name) is not None:
                 records[pass_number(name) > 0] += at

@@ -63,7 +63,8 @@ class RunningOperation(WaitReporter):
         self._raise_if_canceled()
         now_s = self._clock.monotonic_s()
         if what != self._wait_reason:
-            self._wait_reason, self._waits_since_s = what, now_s
+            self._wait_reason = what
+            self._waits_since_s = now_s
         self._waits_for = f"{what}; {now}" if now else what
         if now_s - self._waits_since_s >= _NOTIFY_AFTER_S and what not in self._reported:
             self._reported.add(what)
@@ -166,7 +167,8 @@ class OperationTracker:
             if self._clock.monotonic_s() >= by_s:
                 raise _busy_error(holder, operation.name)
             operation.report_waiting(f"{_operation_name(holder)} to end")
-        self._holder, self.state = operation, state
+        self._holder = operation
+        self.state = state
         try:
             operation.end_wait()
             yield

@@ -87,36 +87,40 @@ class Schedule:
 
         An idle job creates fewer. Its workers are resting by then, so they report their next batch at once.
         """
-        job, checkpoints = self._job, self._checkpoints
+        job = self._job
+        checkpoints = self._checkpoints
         wanted_s = intervals * job.plan.serve.sync_interval_s
         every_s = seal_interval_s(job.shard_count, wanted_s)
-        pause_s, seen = every_s, checkpoints.seals
+        pause_s = every_s
+        seen = checkpoints.seals
         known: object = None
         idle_from_s = 0.0
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
             every_s = seal_interval_s(job.shard_count, wanted_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
             if checkpoints.seals != seen and ago_s < every_s / 2:
-                pause_s, seen = every_s - ago_s, checkpoints.seals
+                pause_s = every_s - ago_s
+                seen = checkpoints.seals
                 continue
             began_s = job.clock.monotonic_s()
             if (state := (job.members.changes, job.leaders.routing_table.version)) != known:
-                known, idle_from_s = (
-                    state,
-                    began_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers),
-                )
+                known = state
+                idle_from_s = began_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers)
             if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
-                pause_s, seen = every_s, checkpoints.seals
+                pause_s = every_s
+                seen = checkpoints.seals
                 continue
             self._try_task(partial(checkpoints.seal, max(every_s, 1.0)))
             # The interval includes the seal. If sealing is slow, training still gets half an interval to
             # itself.
             took_s = job.clock.monotonic_s() - began_s
-            pause_s, seen = max(every_s - took_s, every_s / 2), checkpoints.seals
+            pause_s = max(every_s - took_s, every_s / 2)
+            seen = checkpoints.seals
 
     def milestone_loop(self, milestone: Callable[[], object]) -> None:
         """Create an extra model version whenever the value of `milestone` changes."""
-        job, published = self._job, None
+        job = self._job
+        published = None
         while not job.lifecycle.stopped.wait(_MILESTONE_POLL_S):
             reached = milestone()
             is_due = reached != published and job.leaders.has_all_leaders
@@ -179,12 +183,15 @@ class Schedule:
         self._run_periodically(_RENEW_S, self._job.store.renew_lease)
 
     def _run_periodically(self, every_s: float, do: Callable[[], object]) -> None:
-        job, reported, newest = self._job, None, self._job.store.newest
+        job = self._job
+        reported = None
+        newest = self._job.store.newest
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._try_task(do)
             if error is not None and error_signature(error) != reported:
                 job.notify(f"{error}; training continues, and saving will be retried")
-                reported, newest = error_signature(error), job.store.newest
+                reported = error_signature(error)
+                newest = job.store.newest
             elif error is None and job.store.newest is not newest:
                 # Only a checkpoint ends the fault, because most calls write nothing.
                 reported = None

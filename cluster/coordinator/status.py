@@ -101,7 +101,8 @@ def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
 
 def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     """Return the error of each standby that cannot follow its leader, by shard."""
-    job, seen = coordinator.job, coordinator.supervisor.seen
+    job = coordinator.job
+    seen = coordinator.supervisor.seen
     return {
         shard: status.last_error
         for shard in range(job.shard_count)
@@ -132,7 +133,8 @@ def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
 
 def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
     """Return each shard's latest status, including the model version of its most up-to-date standby."""
-    job, seen = coordinator.job, coordinator.supervisor.seen
+    job = coordinator.job
+    seen = coordinator.supervisor.seen
     found = []
     for shard, led in sorted(job.leaders.by_shard().items()):
         status = seen.get(led.instance.name)

@@ -77,8 +77,10 @@ def _retrieval_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 
 
 def _label_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
-    total, ranking = metrics.totals(), metrics.ranking()
-    latest, plain = metrics.latest_window(), metrics.plain_order()
+    total = metrics.totals()
+    ranking = metrics.ranking()
+    latest = metrics.latest_window()
+    plain = metrics.plain_order()
     window = None if latest is None else latest.metrics
     if total.errors is not None:
         errors = None if window is None else window.errors

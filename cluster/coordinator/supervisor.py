@@ -80,7 +80,8 @@ class Supervisor:
         """
 
         def rebalance_partitions() -> None:
-            job, before = self._job, self._job.ownership.active
+            job = self._job
+            before = self._job.ownership.active
             if job.ownership.rebalance(must_wait):
                 job.fleet.request_heartbeat()
             (active, reason), workers = job.ownership.active, job.fleet.workers
@@ -97,7 +98,8 @@ class Supervisor:
 
     def _run_periodically(self, do: Callable[[], None], woken: threading.Event) -> None:
         """Call `do` whenever `woken` is set, and every POLL_S. A failure is logged once and retried."""
-        job, reported = self._job, None
+        job = self._job
+        reported = None
         while not job.lifecycle.stopped.is_set():
             woken.wait(POLL_S)
             woken.clear()
@@ -134,8 +136,10 @@ class Supervisor:
         self._check_retiring_shards()
 
     def _is_poll_due(self) -> bool:
-        job, (due_s, version) = self._job, self._poll_due
-        now_s, now_version = job.clock.monotonic_s(), job.leaders.routing_table.version
+        job = self._job
+        (due_s, version) = self._poll_due
+        now_s = job.clock.monotonic_s()
+        now_version = job.leaders.routing_table.version
         if now_s < due_s and now_version == version:
             return False
         self._poll_due = now_s + shard_poll_interval_s(job.shard_count), now_version
@@ -143,7 +147,8 @@ class Supervisor:
 
     def poll_shards(self) -> None:
         """Poll every shard process for its status."""
-        job, polled_s = self._job, self._job.clock.monotonic_s()
+        job = self._job
+        polled_s = self._job.clock.monotonic_s()
         live = live_processes(
             instance for shard in range(job.shard_count) for instance in job.fleet.instances(shard)
         )
@@ -186,7 +191,8 @@ class Supervisor:
     def _check_leader_health(self) -> None:
         job = self._job
         with self._lock:
-            suspects, self._suspects = self._suspects, set()
+            suspects = self._suspects
+            self._suspects = set()
         suspected: dict[int, ShardLeader] = {}
         for shard in range(job.shard_count):
             led = job.leaders.leader_of(shard)
@@ -225,7 +231,8 @@ class Supervisor:
         ]
 
     def _check_retiring_shards(self) -> None:
-        by_s, job = self._retire_by_s, self._job
+        by_s = self._retire_by_s
+        job = self._job
         if by_s is None:
             return
         replicas = job.members.replica_heartbeats(_REPORTED_WITHIN_S)

@@ -46,7 +46,8 @@ class TrainingState:
 
     def _is_finished_for_routing(self, routing: RoutingTable) -> bool:
         job = self._job
-        owned, live = job.ownership.partition_owners(), job.ownership.live_workers()
+        owned = job.ownership.partition_owners()
+        live = job.ownership.live_workers()
         if (
             not routing.has_all_leaders
             or job.ownership.returned

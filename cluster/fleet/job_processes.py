@@ -63,7 +63,8 @@ def make_worker(
     on_batch, on_scored: Callbacks that observe the worker's batches and predictions (see worker.accounting.ledger).
     open_stream: Opens a stream to read instead of the plan's source.
     """
-    unread, settings = ReadFailures(plan.source), plan.train
+    unread = ReadFailures(plan.source)
+    settings = plan.train
     is_finite = not plan.source.is_live or isinstance(plan.source, StagedSource)
     settings = replace(
         settings,
@@ -122,7 +123,8 @@ def make_replica(
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.sharded.part import Part
 
-    settings, parts = plan.serve.impressions, plan.serve.parts
+    settings = plan.serve.impressions
+    parts = plan.serve.parts
     return ReplicaProcess(
         number,
         shards=len(plan.shards),

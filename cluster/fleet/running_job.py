@@ -123,10 +123,12 @@ class RunningJob:
 
     def stop_admin(self) -> None:
         """Stop the status page and the admin service, completing requests in flight. Idempotent."""
-        page, self._page = self._page, None
+        page = self._page
+        self._page = None
         if page is not None:
             page.close()
-        admin, self._admin = self._admin, None
+        admin = self._admin
+        self._admin = None
         if admin is not None:
             admin.stop()
 
@@ -156,7 +158,8 @@ class RunningJob:
 
     def refresh(self) -> None:
         """Call refresh_table_stats(), unless the job has been idle since a recent refresh."""
-        job, (due_s, known) = self.coordinator.job, self._last_refresh
+        job = self.coordinator.job
+        (due_s, known) = self._last_refresh
         now_s = job.clock.monotonic_s()
         state = job.members.changes, job.leaders.routing_table.version
         if now_s >= self._tables_due_s and (state != known or now_s >= due_s):
@@ -183,9 +186,12 @@ class RunningJob:
         return find_problems(self._take_snapshot(status))
 
     def _take_snapshot(self, status: JobStatus) -> JobSnapshot:
-        job, plan, page = self.coordinator.job, self.coordinator.plan, self._page
+        job = self.coordinator.job
+        plan = self.coordinator.plan
+        page = self._page
         stream = job.members.cached_merged_state()
-        absent, joining = unusable_processes(job), self._joining()
+        absent = unusable_processes(job)
+        joining = self._joining()
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
         is_off &= not plan.train.metrics.is_ranked
@@ -222,8 +228,10 @@ class RunningJob:
 
     def _diagnose_closed_loop(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
         """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""
-        job, spec = self.coordinator.job, self.coordinator.plan.train.metrics
-        now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_loop_problem
+        job = self.coordinator.job
+        spec = self.coordinator.plan.train.metrics
+        now_s = job.clock.monotonic_s()
+        (due_s, found) = self._cached_loop_problem
         if spec.loop is not None and (final is not None or now_s >= due_s):
             metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
             found = diagnose_closed_loop(metrics.earnings)
@@ -237,8 +245,10 @@ class RunningJob:
         self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
     ) -> Underperformance | None:
         """Compare the model with the base-rate baseline. Until the metrics are final, a recent result is reused."""
-        job, plan = self.coordinator.job, self.coordinator.plan
-        now_s, (due_s, found) = job.clock.monotonic_s(), self._cached_underperformance
+        job = self.coordinator.job
+        plan = self.coordinator.plan
+        now_s = job.clock.monotonic_s()
+        (due_s, found) = self._cached_underperformance
         if final is not None or now_s >= due_s:
             metrics = final or restore_metrics(
                 job.members.cached_merged_state(), plan.train.metrics
@@ -273,8 +283,10 @@ class RunningJob:
             job.members.merged_state() if ended or stopped else job.members.cached_merged_state()
         )
         metrics = restore_metrics(stream, job.plan.train.metrics)
-        summary, ranking = summarize_metrics(metrics), metrics.ranking()
-        store, stream = job.store.status(), stream or WorkerState({})
+        summary = summarize_metrics(metrics)
+        ranking = metrics.ranking()
+        store = job.store.status()
+        stream = stream or WorkerState({})
         quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,

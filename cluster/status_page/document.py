@@ -34,7 +34,8 @@ def status_json(
     coarse: bool,
 ) -> bytes:
     """Encode the job's state and its metrics after `after_s` as JSON. `coarse` selects the one-day history."""
-    status, recent = job.status, history.lately
+    status = job.status
+    recent = history.lately
     found: dict[str, Any] = {
         "job": status.job,
         "model": status.model,

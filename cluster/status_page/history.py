@@ -147,7 +147,8 @@ class StatusHistory:
 
 
 def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
-    status, ready = job.status, [replica for replica in job.replicas if replica.status.ready]
+    status = job.status
+    ready = [replica for replica in job.replicas if replica.status.ready]
     metrics = status.metrics
 
     def window_metric(name: str) -> float:
@@ -191,7 +192,8 @@ def _mean_sample(samples: list[Sample]) -> Sample:
     """Return the mean of the samples, ignoring NaN."""
     columns = np.array(samples, np.float64)
     known = ~np.isnan(columns)
-    sums, counts = np.where(known, columns, 0.0).sum(axis=0), known.sum(axis=0)
+    sums = np.where(known, columns, 0.0).sum(axis=0)
+    counts = known.sum(axis=0)
     means = np.divide(sums, counts, out=np.full(len(sums), np.nan), where=counts > 0)
     return Sample(*means.tolist())
 

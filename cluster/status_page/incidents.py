@@ -42,7 +42,8 @@ class IncidentLog:
         return record_and_notify
 
     def record(self, message: str) -> None:
-        now_us, text = self._clock.now_us(), str(message)
+        now_us = self._clock.now_us()
+        text = str(message)
         with self._lock:
             if self._incidents and self._incidents[-1].text == text:
                 last = self._incidents.pop()

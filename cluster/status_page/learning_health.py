@@ -63,12 +63,17 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
 def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
     if not (job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier)):
         return
-    alone, late = now.actions_alone - earlier.actions_alone, now.actions_late - earlier.actions_late
-    period, total = f"In the last {RECENT_MINUTES} minutes", now.actions - earlier.actions
+    alone = now.actions_alone - earlier.actions_alone
+    late = now.actions_late - earlier.actions_late
+    period = f"In the last {RECENT_MINUTES} minutes"
+    total = now.actions - earlier.actions
     if alone + late <= 0:
         return
     if total < _FEW_ACTIONS / _UNMATCHED_SHARE and alone + late < _FEW_ACTIONS:  # a quiet site
-        period, total, alone, late = "So far", now.actions, now.actions_alone, now.actions_late
+        period = "So far"
+        total = now.actions
+        alone = now.actions_alone
+        late = now.actions_late
     # Actions count as unmatched only after join.remember, when traffic may have changed. The expected part
     # of a sampled log is therefore known only over all time.
     unlogged = (1 - job.logged_share) * now.actions
@@ -89,7 +94,8 @@ def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
     served = sum_records(RequestCounts, (replica.counts.requests for replica in job.replicas))
-    lost, recent = served.dropped_impressions, job.lately.dropped_impressions
+    lost = served.dropped_impressions
+    recent = job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped_record_problems("Replicas have", lost, total, recent)
     # The joiner's counts survive restarts, so they can span years.

@@ -98,7 +98,8 @@ def _declared_metrics(
             continue
         samples = families.setdefault((spec.kind, spec.series, spec.description), [])
         for labels, record in records:
-            labels, value = {**labels, **spec.labels}, getattr(record, name)
+            labels = {**labels, **spec.labels}
+            value = getattr(record, name)
             if spec.by is None:
                 samples.append((labels, value / 1e6 if value and name.endswith("_us") else value))
             else:
@@ -112,7 +113,8 @@ def _state_samples(current: str, states: Iterable[str], **labels: object) -> lis
 
 
 def _job_metrics(job: JobSnapshot) -> Iterator[Metric]:
-    status, problems = job.status, find_problems(job)
+    status = job.status
+    problems = find_problems(job)
     info = {"name": status.job, "model": status.model, "version": status.version}
     text = "Always 1. The labels give the job name, the model, the Trilith version and the coordinator's host."
     yield _gauge("job_info", text, [({**info, "host": status.host}, 1)])
@@ -161,7 +163,8 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         ("lift_low", "Lower end of the 95% interval of the lift."),
         ("lift_high", "Upper end of the 95% interval of the lift."),
     ):
-        total, recent = metrics.get(f"loop_{name}"), metrics.get(f"loop_recent_{name}")
+        total = metrics.get(f"loop_{name}")
+        recent = metrics.get(f"loop_recent_{name}")
         yield _gauge(f"loop_{name}", text, [({"over": "all"}, total), ({"over": "recent"}, recent)])
     for name, text in (
         ("pending_requests", "Requests that still await a late label."),

@@ -42,8 +42,10 @@ class MonotonicCounters:
         return family
 
     def _accumulate(self, family: str, sample: Sample, job: JobSnapshot) -> float:
-        key, count = (sample.name, *sample.labels.values()), sample.value
-        status, last = job.status, self._series.get(key)
+        key = (sample.name, *sample.labels.values())
+        count = sample.value
+        status = job.status
+        last = self._series.get(key)
         if last is None:
             # Each shard reports its restored counts at a different time.
             is_new = family in self._complete and "shard" not in sample.labels

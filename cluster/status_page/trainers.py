@@ -52,7 +52,8 @@ def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem
 
 
 def _trainer_problems(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iterator[Problem]:
-    named, job = _describe_model(model), f"the job {trainer.job}"
+    named = _describe_model(model)
+    job = f"the job {trainer.job}"
     process = f"process {trainer.pid} on {trainer.host}"
     silent = (
         "" if trainer.silent_s is None else f" for {formatting.format_elapsed(trainer.silent_s)}"

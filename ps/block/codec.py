@@ -106,7 +106,8 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             _to_little_endian(delta.state, _F32),
             _to_little_endian(delta.removed, _U64),
         ]
-    dense, flags = [], _block_flags(block)
+    dense = []
+    flags = _block_flags(block)
     for name, variable in sorted(block.dense.items()):
         entry = [name, list(variable.weights.shape), variable.state.size]
         dense.append([*entry, variable.indexes is not None] if flags & _PARTIAL else entry)
@@ -236,7 +237,8 @@ class _BodyReader:
 
 def compute_and_read_checksum(read: Read, size: int) -> tuple[bytes, bytes]:
     """Return the computed and the stored checksum of a block of any format version."""
-    checksum, end = xxhash.xxh3_128(), size - _CHECKSUM_BYTES
+    checksum = xxhash.xxh3_128()
+    end = size - _CHECKSUM_BYTES
     for at in range(0, end, PIECE_BYTES):
         checksum.update(read(at, min(PIECE_BYTES, end - at)))
     return checksum.digest(), bytes(read(end, _CHECKSUM_BYTES))
@@ -339,10 +341,8 @@ def _read_dense(entry: FieldReader, body: _BodyReader, flags: int) -> DenseDelta
     shape = [extents.read_int(least=1) for _ in range(extents.length)]
     if len(shape) > _MAX_RANK:
         raise _header_error(f"a dense variable has too many dimensions ({len(shape)})")
-    weights, state = (
-        body.read_array(_F32, *shape),
-        body.read_array(_F32, n := entry.read_int(most=_MAX_ROWS)),
-    )
+    weights = body.read_array(_F32, *shape)
+    state = body.read_array(_F32, n := entry.read_int(most=_MAX_ROWS))
     return DenseDelta(
         weights, state, body.read_array(_U32, n) if flags & _PARTIAL and entry.read_bool() else None
     )

@@ -114,7 +114,8 @@ class BlockLog:
             for first in range(len(self._blocks) - 1, -1, -1):
                 if self._blocks[first][0].previous_cursor == after:
                     return [block for block, _ in islice(self._blocks, first, first + limit)]
-            oldest, newest = self._blocks[0][0], self._blocks[-1][0]
+            oldest = self._blocks[0][0]
+            newest = self._blocks[-1][0]
             if after.generation != newest.generation:
                 raise ForeignBlockError(
                     f"shard {newest.shard} has changed leader (now generation {newest.generation}) and "

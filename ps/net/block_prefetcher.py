@@ -73,7 +73,8 @@ class BlockPrefetcher:
                 self._fetch_error = None
             elif self._fetch_error is not None:
                 raise self._fetch_error
-            taken, self._fetched = self._fetched, []
+            taken = self._fetched
+            self._fetched = []
             self._begin = self._end
             self._changed.notify_all()
             return taken
@@ -110,7 +111,8 @@ class BlockPrefetcher:
             try:
                 blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
-                failures, self.fault = 0, None
+                failures = 0
+                self.fault = None
                 news = self._store_blocks(after, [], error)
             except NotLeadingError as error:
                 failures += 1
@@ -125,7 +127,8 @@ class BlockPrefetcher:
                 self._record_fault(error, failures)
                 self._sleep_unless_stopped(_DELAYS.delay_after(failures))
             else:
-                failures, self.fault = 0, None
+                failures = 0
+                self.fault = None
                 news = self._store_blocks(after, blocks, no_way_on=None)
                 if not blocks:
                     self._sleep_unless_stopped(_BREATH_S)

@@ -38,7 +38,8 @@ class Channel:
         self, connected: socket.socket, token: bytes, tls: Tls | None, host: str | None = None
     ) -> None:
         """Take over a socket, negotiate TLS, and authenticate the client, which passes the server's `host`."""
-        self._socket, self._flags = connected, int(socket.MSG_WAITALL) if tls is None else 0
+        self._socket = connected
+        self._flags = int(socket.MSG_WAITALL) if tls is None else 0
         self._close_lock = threading.Lock()
         self._prelude = memoryview(bytearray(wire.FRAME.size))
         self._memory = RecycledMemory()

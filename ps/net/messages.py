@@ -109,7 +109,12 @@ def decode_pull_response(message: ArrayMessage) -> PulledWeights:
 
 def encode_push_request(push: Push) -> Packed:
     """Encode a request that sends gradients to a shard. Raises ShapeError for inconsistent arrays."""
-    fids, grads, counts, projections, state_fids, state = {}, {}, {}, {}, {}, {}
+    fids = {}
+    grads = {}
+    counts = {}
+    projections = {}
+    state_fids = {}
+    state = {}
     for table, part in push.rows.items():
         if not part.fids.shape == part.grads.shape[:1] == part.counts.shape:
             raise ShapeError(
@@ -123,7 +128,8 @@ def encode_push_request(push: Push) -> Packed:
     for table, update in push.state.items():
         update.check(table)
         state_fids[table], state[table] = update
-    origin, ingest_us = push.origin, push.ingest_us
+    origin = push.origin
+    ingest_us = push.ingest_us
     numbers: list[float] = [
         push.event_ts_us,
         ingest_us is not None,
@@ -161,7 +167,8 @@ def decode_push_request(message: ArrayMessage) -> Push:
         spans = tuple(map(Span, message.labels, ends[::2], ends[1::2]))
     except ValueError as error:
         raise CorruptMessageError(f"invalid push message: {error}") from error
-    rows, updates = {}, {}
+    rows = {}
+    updates = {}
     for table, ids in fids.items():
         rows[table] = RowGradients(ids, grads[table], counts[table], projections.get(table))
     for table, ids in state_fids.items():
@@ -258,18 +265,17 @@ def encode_align_request(requested: TargetShard, report: Report, wait_ms: int) -
 
 def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
     with Message(data, MessageKind.ALIGN).header_reader(11) as head:
-        requested, reader, state = (
-            _target_shard(head),
-            (head.read_int(), head.read_str()),
-            head.read_str(),
-        )
+        requested = _target_shard(head)
+        reader = (head.read_int(), head.read_str())
+        state = head.read_str()
         listed = head.read_nested("ticks")
         ticks = tuple(listed.read_int(most=_MOST_TICK) for _ in range(listed.length))
         if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
             raise head.corruption_error(
                 f"has the worker state {state!r:.40} with {len(ticks)} event times, which is invalid"
             )
-        fits_until, is_live = head.read_int(least=-1, most=_MOST_TICK), head.read_bool()
+        fits_until = head.read_int(least=-1, most=_MOST_TICK)
+        is_live = head.read_bool()
         member = head.read_optional_nested("membership")
         joins = None if member is None else _decode_membership(member)
         report = Report(reader, cast("State", state), ticks, fits_until, is_live, joins)
@@ -334,7 +340,8 @@ def decode_read_request(data: bytes) -> ReadRequest:
     message = Message(data, MessageKind.READ, MessageKind.READ_SELECTED)
     selects = message.kind is MessageKind.READ_SELECTED
     with message.header_reader(7 if selects else 5) as head:
-        target, after = _target_shard(head), head.read_nested("cursor", 2).read_cursor()
+        target = _target_shard(head)
+        after = head.read_nested("cursor", 2).read_cursor()
         return ReadRequest(
             target, after, head.read_int(), _decode_selection(head) if selects else None
         )

@@ -57,15 +57,19 @@ class RequestStream:
         clock: Clock,
         deadline_s: float,
     ) -> None:
-        self._call, self._make_error, self._on_response = call, error_of, on_response
-        self._clock, self._deadline_s = clock, deadline_s
+        self._call = call
+        self._make_error = error_of
+        self._on_response = on_response
+        self._clock = clock
+        self._deadline_s = deadline_s
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._pending: deque[PendingRequest[Any]] = deque()
         self._unsent: list[Packed] = []
         self._channel: Channel | None = None
         # While the stream is busy, one thread is connecting, sending or receiving, and must end by _due_s.
-        self._is_busy, self._due_s = True, clock.monotonic_s() + deadline_s
+        self._is_busy = True
+        self._due_s = clock.monotonic_s() + deadline_s
         self._in_flight = 0
         self._error: PsError | None = None
         self._ended = threading.Event()
@@ -109,7 +113,8 @@ class RequestStream:
         with self._lock:
             if request.outcome is not None or not (self._is_busy or self._in_flight):
                 return
-            now_s, channel = self._clock.monotonic_s(), None if self._is_busy else self._channel
+            now_s = self._clock.monotonic_s()
+            channel = None if self._is_busy else self._channel
             # A large response cannot arrive before it is read, so a late reader gets more time. A silent
             # shard gets none, or the timeouts of several shards would add up.
             if reads := channel is not None and (now_s < self._due_s or channel.is_readable()):
@@ -182,7 +187,8 @@ class RequestStream:
             with closing(channel):
                 self._call.add_done_callback(self._fail_stream)
                 with self._lock:
-                    self._channel, self._is_busy = channel, False
+                    self._channel = channel
+                    self._is_busy = False
                     self._changed.notify_all()
                 self.flush()
                 self._enforce_deadlines()

@@ -161,7 +161,8 @@ class LeaderReceiver:
         followed = self._shards[shard]
         source = followed.source
         pieces = source.leader_snapshot() if followed.missed else source.base(beyond=followed.after)
-        from_leader, at = self._counts.bases_from_leader, None
+        from_leader = self._counts.bases_from_leader
+        at = None
         try:
             while not self._paused and not self._closed:
                 if (piece := next(pieces, None)) is None:

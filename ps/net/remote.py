@@ -85,9 +85,12 @@ class RemoteShard(ShardHandle):
         self._deadline_s = deadline_s
         # Whether a call has failed to reach the shard, with no successful call since.
         self.is_unavailable = False
-        self._token, self._tls, self._metadata = token.encode(), tls, bearer_metadata(token)
+        self._token = token.encode()
+        self._tls = tls
+        self._metadata = bearer_metadata(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
-        unary, streamed = self._channel.unary_unary, self._channel.unary_stream
+        unary = self._channel.unary_unary
+        streamed = self._channel.unary_stream
         self._open: Any = streamed(connection.grpc_method_path(connection.OPEN))
         self._fence: Any = unary(connection.grpc_method_path(connection.FENCE))
         self._positions: Any = unary(connection.grpc_method_path(connection.POSITIONS))

@@ -41,13 +41,16 @@ class DataService:
     """A thread-safe gRPC service that forwards calls to a ShardData."""
 
     def __init__(self, data: ShardData, token: str, tls: Tls | None, port: StreamPort) -> None:
-        self._data, self._tls, self._port = data, tls, port
+        self._data = data
+        self._tls = tls
+        self._port = port
         self._token = token.encode()
         self._selections = SelectionCache()
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handler to register with a gRPC server."""
-        unary, streamed = self._unary_handler, self._streaming_handler
+        unary = self._unary_handler
+        streamed = self._streaming_handler
         return grpc.method_handlers_generic_handler(
             connection.SERVICE,
             {
@@ -228,7 +231,8 @@ def _rechunk_bytes(parts: list[bytes | memoryview]) -> Iterator[bytes]:
             held_bytes += len(held[-1])
             if held_bytes >= _PIECE_BYTES:
                 yield b"".join(held)
-                held, held_bytes = [], 0
+                held = []
+                held_bytes = 0
     if held:
         yield b"".join(held)
 

@@ -46,7 +46,8 @@ class StreamPort:
     @contextmanager
     def expect_connection(self) -> Iterator[tuple[bytes, SimpleQueue[socket.socket | None]]]:
         """Yield a new ticket, and the queue in which its connection will arrive."""
-        ticket, arrivals = secrets.token_bytes(_TICKET_BYTES), SimpleQueue[socket.socket | None]()
+        ticket = secrets.token_bytes(_TICKET_BYTES)
+        arrivals = SimpleQueue[socket.socket | None]()
         self._expected_tickets[ticket] = arrivals
         try:
             yield ticket, arrivals
@@ -95,7 +96,8 @@ class StreamPort:
         self._selector.register(connected, selectors.EVENT_READ, bytearray())
 
     def _read_ticket(self, connected: socket.socket) -> None:
-        ticket, more = self._selector.get_key(connected).data, b""
+        ticket = self._selector.get_key(connected).data
+        more = b""
         with suppress(OSError):  # like the end of the connection
             more = connected.recv(_TICKET_BYTES - len(ticket))
         ticket += more

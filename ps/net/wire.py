@@ -124,7 +124,9 @@ def pack_message(
     labels: tuple[str, ...] = (),
 ) -> Packed:
     """Encode an array message without copying its arrays. Raises ShapeError."""
-    form, listed, values = _FORMS[kind], [], [*numbers]
+    form = _FORMS[kind]
+    listed = []
+    values = [*numbers]
     parts: list[Any] = [b""]
     for group, arrays in enumerate(groups):
         for name, array in arrays.items():
@@ -162,7 +164,8 @@ def _join_small(buffers: list[Any]) -> list[Any]:
 
 def detach_message(message: Packed) -> Packed:
     """Return a message that no later write to its arrays changes. Large read-only arrays are not copied."""
-    description, pieces = message[0], _join_small(message[1])
+    description = message[0]
+    pieces = _join_small(message[1])
     pieces[1::2] = [array.copy() if array.flags.writeable else array for array in pieces[1::2]]
     return description, pieces
 
@@ -206,7 +209,8 @@ def split_messages(
 ) -> list[ArrayMessage]:
     """Decode a frame's body, and add new layouts to those of its connection. Raises CorruptMessageError."""
     _verify_checksum(body, checksum)
-    messages, at = [], 0
+    messages = []
+    at = 0
     try:
         while at < len(body):
             number, size = _LAYOUT.unpack_from(body, at)
@@ -236,7 +240,8 @@ class MessageLayout:
 
     def __init__(self, description: object) -> None:
         fields = FieldReader("message", description, "layout", 3)
-        self._kind, labels = fields.read_int(), fields.read_nested("labels")
+        self._kind = fields.read_int()
+        labels = fields.read_nested("labels")
         if (form := _FORMS.get(self._kind)) is None:
             raise fields.corruption_error(f"has the unknown kind {self._kind}")
         self._labels = tuple(labels.read_str() for _ in range(labels.length))
@@ -244,9 +249,11 @@ class MessageLayout:
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
         self._number_count = end = _header_struct(self._kind, labels.length, 0).size // 8
         for entry in fields.read_entries("arrays", 3):
-            group, name = entry.read_int(most=len(form.groups) - 1), entry.read_str()
+            group = entry.read_int(most=len(form.groups) - 1)
+            name = entry.read_str()
             _, dtype, rank = form.groups[group]
-            begin, end = end, end + entry.read_int(rank or 0, rank or _MAX_RANK)
+            begin = end
+            end = end + entry.read_int(rank or 0, rank or _MAX_RANK)
             self._arrays.append((group, name, dtype, slice(begin, end)))
         if len({array[:2] for array in self._arrays}) < len(self._arrays):
             raise fields.corruption_error("lists an array twice")

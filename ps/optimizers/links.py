@@ -29,10 +29,12 @@ class LinkLoss:
 
         A negative weight marks a sampled example, and is minus the number of examples that it stands for.
         """
-        self._link, self._labels = link, labels.astype(np.float64)
+        self._link = link
+        self._labels = labels.astype(np.float64)
         self.weights = weights.astype(np.float64)
         # The number of examples of the stream, and the factor that makes a sample's total() as noisy as any other.
-        self.count, self._evidence = float(len(labels)), 1.0
+        self.count = float(len(labels))
+        self._evidence = 1.0
         if (is_sampled := weights < 0).any():
             self.weights *= np.where(is_sampled, -1, _effective_scale(self.weights[~is_sampled]))
             self.count = float(np.where(is_sampled, self.weights, 1).sum())
@@ -63,8 +65,10 @@ class LinkLoss:
 
     def derivatives(self, logits: F32) -> tuple[F32, F32, float]:
         """Return each example's weighted error (label minus prediction) and curvature, and the dispersion."""
-        predictions, weights = self._predictions(logits), self.weights
-        errors, curvatures = self._labels - predictions, np.ones_like(predictions)
+        predictions = self._predictions(logits)
+        weights = self.weights
+        errors = self._labels - predictions
+        curvatures = np.ones_like(predictions)
         if self._link != "identity":
             curvatures = predictions * (1 if self._link == "log" else 1 - predictions)
             curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
@@ -77,10 +81,8 @@ class LinkLoss:
 
     def best_offset(self, logits: F32) -> float:
         """Return the constant that, added to the logits, fits numeric labels best."""
-        labels, predictions = (
-            self.weights @ self._labels,
-            self.weights @ self._predictions(logits),
-        )
+        labels = self.weights @ self._labels
+        predictions = self.weights @ self._predictions(logits)
         if self._link == "log":
             return math.log((labels + 1e-30) / (predictions + 1e-30))
         return float((labels - predictions) / (self.weights.sum() or 1))

@@ -21,7 +21,8 @@ def sample_by_error(loss: LinkLoss, logits: F32, share: float, key: bytes) -> tu
     Large errors, such as those of rare labels, are preferred, as in local case-control sampling (Fithian and
     Hastie 2014). Weighted sums are unbiased. `key` identifies the batch, and its hash is the only randomness.
     """
-    errors, weights = loss.derivatives(logits)[0], loss.weights
+    errors = loss.derivatives(logits)[0]
+    weights = loss.weights
     sizes = np.abs(errors, dtype=np.float64)
     chances = _UNIFORM * weights / (weights.mean() or 1)
     chances += (1 - _UNIFORM) * sizes / (sizes.mean() or 1)

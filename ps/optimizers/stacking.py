@@ -132,7 +132,8 @@ class StackedRegression(SampleMerger):
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
-            filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
+            filled = int(state[_FILLED])
+            rounds = int(state[_ROUNDS])
             step = _examples_per_step(state, self.link, is_eager=self.is_eager)
             end = min(filled + samples.shape[1], (filled // step + 1) * step)
             buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
@@ -275,7 +276,9 @@ class _RegressionFit:
     """A view of a variable and its state. Its terms are the logit, the linear inputs and the stumps."""
 
     def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
-        self._variable, self._state, self._link = weights, state, spec.link
+        self._variable = weights
+        self._state = state
+        self._link = spec.link
         self._is_eager = spec.is_eager
         self.ages = weights[INPUTS : INPUTS + spec.inputs, _AGE]
         self._stumps = weights[INPUTS + spec.inputs :]
@@ -321,8 +324,10 @@ class _RegressionFit:
 
         Returns the share of the old evidence to keep, and the corrections at which to linearize the loss.
         """
-        unit, variable = self._noise_variance, self._variable
-        plain, corrected = loss.total(logits) / unit, loss.total(logits + corrections) / unit
+        unit = self._noise_variance
+        variable = self._variable
+        plain = loss.total(logits) / unit
+        corrected = loss.total(logits + corrections) / unit
         steps = loss.count / len(logits)  # a sample stands for several steps
         deficit = _DEFICIT_DECAY**steps * variable[_DEFICIT] + corrected - plain
         variable[_DEFICIT] = min(deficit, 2 * _CHANCE_LOSS)  # so that one good step can end it
@@ -330,12 +335,14 @@ class _RegressionFit:
             losses = [loss.total(logits + share * corrections) for share in _SHARES]
             variable[INFLUENCE] = _SHARES[np.argmin(losses)]
         # The model beneath follows the level of numeric labels slowly, so both may have missed a change.
-        simple, simple_loss = np.zeros_like(corrections), plain
+        simple = np.zeros_like(corrections)
+        simple_loss = plain
         if self._link != "logit":
             offsets = np.full_like(logits, variable[_OFFSET])
             variable[_OFFSET] = loss.best_offset(logits)
             if (shifted := loss.total(logits + offsets) / unit) < plain:
-                simple, simple_loss = offsets, shifted
+                simple = offsets
+                simple_loss = shifted
         if corrected <= simple_loss + _CHANCE_LOSS:
             return 1.0, corrections
         # The stream has changed, so larger samples follow.
@@ -344,8 +351,10 @@ class _RegressionFit:
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Test the weights on some examples, linearize their loss, and add it to the sums."""
-        samples, state = buffer[:, begin:end], self._state
-        loss, logits = self._loss(samples), samples[_LOGIT]
+        samples = buffer[:, begin:end]
+        state = self._state
+        loss = self._loss(samples)
+        logits = samples[_LOGIT]
         x, corrections = self._centered_terms(buffer, begin, end)
         kept = np.float32(max(1 - loss.count / _HORIZON, 0))
         if state[_MASS]:
@@ -362,7 +371,8 @@ class _RegressionFit:
             is_large |= stride * curvatures * (variances.astype(np.float32) @ np.square(x)) > 1
         chosen = np.flatnonzero(is_large | (np.arange(len(errors)) % stride == 0))
         curvatures = np.where(is_large, curvatures, stride * curvatures)[chosen]
-        mass, target = kept * state[_MASS], kept * state[_TARGET]
+        mass = kept * state[_MASS]
+        target = kept * state[_TARGET]
         total = mass + curvatures.sum()
         if total < 1e-6:
             return
@@ -371,7 +381,8 @@ class _RegressionFit:
                 1 - min(mass / total, kept)
             )
         # Center on the new means first, because uncentered sums would lose too much precision in float32.
-        some, targets = x.take(chosen, axis=1), errors
+        some = x.take(chosen, axis=1)
+        targets = errors
         moved = some @ (curvatures / total)
         targets[chosen] += curvatures * corrections[chosen]
         target += targets.sum()
@@ -387,7 +398,8 @@ class _RegressionFit:
 
     def _prior_precisions(self) -> F64:
         """Return the precision of each weight's prior, on the scale of the sums."""
-        diagonal, linear = self._moments.diagonal().astype(np.float64), len(self._linear)
+        diagonal = self._moments.diagonal().astype(np.float64)
+        linear = len(self._linear)
         prior = _PER_VARIANCE * (diagonal / max(self._state.item(_MASS), 1e-6) + _LEAST_VARIANCE)
         if self._is_eager:
             prior *= min(linear / _MANY_TERMS, 1)
@@ -403,7 +415,8 @@ class _RegressionFit:
 
     def solve(self) -> None:
         """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums."""
-        state, variable = self._state, self._variable
+        state = self._state
+        variable = self._variable
         used = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
         matrix = self._moments[:used, :used].astype(np.float64)
         with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError):
@@ -425,10 +438,8 @@ class _RegressionFit:
 
     def replace_weak_stumps(self, samples: F32) -> None:
         """Replace the least useful stumps with those that fit the examples' remaining errors best."""
-        linear, logits = (
-            len(self._linear),
-            samples[_LOGIT] + self._centered_terms(samples, 0, BUFFERED)[1],
-        )
+        linear = len(self._linear)
+        logits = samples[_LOGIT] + self._centered_terms(samples, 0, BUFFERED)[1]
         noise = np.float32(self._noise_variance)
         use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
@@ -476,7 +487,8 @@ def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[
 def warm_up_stacking() -> None:
     """Compile the kernels that fit and apply a regression, which a warm-up batch is too small to reach."""
     spec = StackedRegression(1, (0,), 1)
-    weights, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
+    weights = np.zeros(spec.shape, np.float32)
+    state = np.zeros(spec.state_width(0), np.float32)
     spec.merge(weights, state, np.ones((2 + INPUTS, BUFFERED), np.float32))
     add_terms_to_logits(
         np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32)

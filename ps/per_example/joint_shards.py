@@ -88,7 +88,8 @@ class _JointTable:
     """One table of all shards, for one batch. Each shard uses its own event clock instead of `now_s`."""
 
     def __init__(self, name: str, shards: Sequence[Shard], parts: Sequence[Push]) -> None:
-        self._tables, self._parts = [shard.table(name) for shard in shards], parts
+        self._tables = [shard.table(name) for shard in shards]
+        self._parts = parts
         self._times_s = [shard.now_s(parts[0].event_ts_us) for shard in shards]
         self.spec = self._tables[0].spec
 
@@ -97,12 +98,15 @@ class _JointTable:
     ) -> F32:
         addresses = [table.rows.arrays.words.ctypes.data for table in self._tables]
         lowest = self._tables[addresses.index(min(addresses))].rows
-        fids, places = as_fids(examples.fids), np.empty(examples.fids.size, np.int64)
-        buckets, owned = fid_buckets(fids), _owned_buckets(len(addresses))
+        fids = as_fids(examples.fids)
+        places = np.empty(examples.fids.size, np.int64)
+        buckets = fid_buckets(fids)
+        owned = _owned_buckets(len(addresses))
         scratch = np.empty(RUN, np.uint64), np.empty(RUN + 2, np.int64)
         for number, table in enumerate(self._tables):
             table.advance_clock(self._times_s[number])
-            rows, shift = table.rows, (addresses[number] - min(addresses)) // _WORD_BYTES
+            rows = table.rows
+            shift = (addresses[number] - min(addresses)) // _WORD_BYTES
             given = (
                 rows.arrays,
                 rows.layout,

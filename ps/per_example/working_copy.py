@@ -48,7 +48,8 @@ class WorkingCopy:
         self._dense = DenseStore(
             (variable for at in shards for variable in at.dense if not variable.held), 0
         )
-        width, state_width = self.spec.width, self.spec.state_width
+        width = self.spec.width
+        state_width = self.spec.state_width
         self._layout = RowLayout(width + state_width, width, 0, width, state_width, 0, 0)
         at = self._empty.layout
         self._pulled_layout = at._replace(
@@ -65,7 +66,8 @@ class WorkingCopy:
 
         The shards decide on admission and eviction when they get the trained rows.
         """
-        empty, rows = self._empty, np.empty((len(fids), self._layout.stride), np.float32)
+        empty = self._empty
+        rows = np.empty((len(fids), self._layout.stride), np.float32)
         if pulled.shape != (len(fids), self._pulled_layout.stride):
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
@@ -84,10 +86,12 @@ class WorkingCopy:
         Examples without an origin come from the job's only worker, so all retentions are 0.
         Raises NonFiniteGradientError.
         """
-        width, dense = self.spec.width, given.dense
+        width = self.spec.width
+        dense = given.dense
         self._empty.advance_clock(examples.event_ts_us // 1_000_000)
         rows = self.unpack_pulled(fids, given.rows[examples.table + WITH_STATE])
-        self._rows, self._row_indexes = rows, places
+        self._rows = rows
+        self._row_indexes = places
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
@@ -100,7 +104,8 @@ class WorkingCopy:
         kept = {name: np.zeros_like(words) for name, words in trained.items()}
         if before is not None and len(predictions):
             # All fields correct the same error, so it shrinks as if this row had the sum of their gains.
-            gains, variances = 1 + trained[GAINS][2::2], before[:, width::2].T
+            gains = 1 + trained[GAINS][2::2]
+            variances = before[:, width::2].T
             rate = _MARGIN * gains.sum() * _mean_curvature(examples, predictions, trained)
             surviving = 1 / (1 + rate * counts * variances[0])
             # A retention of at most trained / pulled keeps variances and gains positive.
@@ -130,7 +135,8 @@ class WorkingCopy:
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply the layers' gradients, which have the order of the copied rows."""
         del now_s
-        fids, grads = as_fids(gradients.fids), as_kernel_input(gradients.grads).reshape(-1)
+        fids = as_fids(gradients.fids)
+        grads = as_kernel_input(gradients.grads).reshape(-1)
         given = self._rows.reshape(-1), self._layout, self._empty.policies
         step_rows(*given, fids, grads, as_kernel_input(gradients.counts))
 

@@ -24,10 +24,12 @@ class SharedAligner:
         self, report: Report, wait_s: float, clock: Clock, trained: TrainedProgress
     ) -> Window | None:
         """Record a worker's progress. Return the event-time range it may train on next, None on timeout."""
-        aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
+        aligner = self._aligner
+        deadline_s = clock.monotonic_s() + wait_s
         with self._changed:
             while True:
-                before, now_s = aligner.version, clock.monotonic_s()
+                before = aligner.version
+                now_s = clock.monotonic_s()
                 window = aligner.report(report, now_s, trained)
                 if aligner.version != before:
                     self._changed.notify_all()

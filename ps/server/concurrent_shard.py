@@ -116,7 +116,8 @@ class ConcurrentShard:
         self._seal_lock = threading.Lock()
         self._is_leading = False
         self._aligner = SharedAligner()
-        self._turns, self.meeting = TurnOrder(), Meeting()
+        self._turns = TurnOrder()
+        self.meeting = Meeting()
         # A shard that has led may hold updates since its last block that no other copy has.
         self._has_led = False
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
@@ -170,7 +171,8 @@ class ConcurrentShard:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock.first:
             self._require_leader("a pull")
-            outputs, pulled = self._outputs, self._shard.begin_pull(fids, dense=dense).result()
+            outputs = self._outputs
+            pulled = self._shard.begin_pull(fids, dense=dense).result()
         if not (dense and outputs):
             return pulled
         copies = {name: weights.copy() for name, weights in outputs.items()}
@@ -194,7 +196,8 @@ class ConcurrentShard:
 
         Other workers may pull and train rows while this push trains its OutputStages (docs/design/parallel-training.md#locks).
         """
-        stages, dense = examples.observed, self._shard.dense
+        stages = examples.observed
+        dense = self._shard.dense
         if not isinstance(stages, OutputStages) or any(
             key.removesuffix(WITH_STATE) in stages.variables for key in examples.statistics
         ):
@@ -251,7 +254,9 @@ class ConcurrentShard:
         """
         with self._lock:
             # After a promotion, the shard's own cursor is one that no reader can have yet.
-            shard, generation, at = self._shard, self.generation, self.uncommitted.newest_cursor
+            shard = self._shard
+            generation = self.generation
+            at = self.uncommitted.newest_cursor
             first = make_opening_block(self.spec.model, self.number, names := _row_counts(shard))
         yield first
         rows = ({name: piece} for name in names for piece in shard.table(name).export_pieces())
@@ -264,7 +269,8 @@ class ConcurrentShard:
                     missed = (
                         [] if at == self.uncommitted.newest_cursor else self.log.read(at, _ALL_ROWS)
                     )
-                    at, tables = self.uncommitted.newest_cursor, next(rows, None)
+                    at = self.uncommitted.newest_cursor
+                    tables = next(rows, None)
                     if tables is None:
                         head = shard.snapshot_header(clock.now_us())
             yield from (make_rows_block(first, block.tables) for block in missed)
@@ -414,7 +420,8 @@ class ConcurrentShard:
                     raise SpecError(f"{self._where} changed during the rollback; try again")
                 self._require_newer_generation(generation)
                 # After an error below, this copy neither publishes nor can be elected.
-                self._is_leading, self._has_led = False, True
+                self._is_leading = False
+                self._has_led = True
                 shard.fence({_ROLLBACK: generation})
                 shard.rewind_non_row_state(earlier)
                 write()

@@ -61,7 +61,8 @@ class TwoStageLock:
     """
 
     def __init__(self) -> None:
-        self.first, self.second = FairLock(), FairLock()
+        self.first = FairLock()
+        self.second = FairLock()
 
     def __enter__(self) -> None:
         self.first.acquire()

@@ -119,7 +119,8 @@ class Replication:
             for block in source.read(after, 0.0 if is_to_fit else _POLL_S):
                 self._waiting.append(block)
                 if not block.lacks_layers:
-                    blocks, self._waiting = self._waiting, []
+                    blocks = self._waiting
+                    self._waiting = []
                     held.apply_leader_block(merge_blocks(blocks), lambda: self.is_active)
                     has_applied = True
                 elif len(self._waiting) >= _MOST_WAITING:
@@ -190,6 +191,7 @@ class Replication:
 
     def _disconnect(self) -> None:
         with self._source_lock:
-            source, self._source = self._source, None
+            source = self._source
+            self._source = None
         if source is not None:
             source.close()

@@ -43,7 +43,8 @@ class Comparison:
     """
 
     def __init__(self, held: ConcurrentShard, restore: Callable[[RowFilter], Shard]) -> None:
-        self._live_shard, self._restore = held, restore
+        self._live_shard = held
+        self._restore = restore
         self._live_tables = held.call_under_lock(
             lambda shard: {t.name: shard.table(t.name) for t in held.spec.tables}
         )
@@ -62,25 +63,30 @@ class Comparison:
         numbers, differs = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )
-        marks, n = self._marks[name], rows.fids.size
+        marks = self._marks[name]
+        n = rows.fids.size
         is_live = (numbers >= 0) & (numbers < marks.size)
         marks[numbers[n:][is_live[n:]]] = _NEW
         marks[numbers[:n][is_live[:n]]] = differs[is_live[:n]] + np.uint8(_SAME)
         if not is_live.all():
             fids = rows.fids[~is_live[:n]]
-            seen_s, zeros = np.zeros(fids.size, np.uint32), np.zeros((fids.size, 1), np.float32)
+            seen_s = np.zeros(fids.size, np.uint32)
+            zeros = np.zeros((fids.size, 1), np.float32)
             self._absent[name].load(TableDelta(fids, seen_s, zeros, zeros[:, :0], rows.removed))
 
     def summary(self, small_bytes: int) -> RollbackResult:
         """Count the differences. Raises TableFullError if the checkpoint's rows do not fit in the shard."""
         changed = removed = size_bytes = shard_bytes = 0
         for name, table in self._live_tables.items():
-            marks, row_bytes = self._marks[name], 4 * table.rows.layout.stride
-            kept, absent = int(np.count_nonzero(marks)), len(self._absent.get(name, ()))
+            marks = self._marks[name]
+            row_bytes = 4 * table.rows.layout.stride
+            kept = int(np.count_nonzero(marks))
+            absent = len(self._absent.get(name, ()))
             if kept + absent > table.rows.capacity_rows:
                 raise TableFullError(name, table.rows.capacity_rows)
             written = absent + int(np.count_nonzero(marks == _DIFFERENT))
-            changed, removed = changed + written, removed + max(len(table) - kept, 0)
+            changed = changed + written
+            removed = removed + max(len(table) - kept, 0)
             size_bytes += written * row_bytes
             shard_bytes += len(table) * row_bytes
         size_bytes += removed * _REMOVAL_BYTES
@@ -93,7 +99,8 @@ class Comparison:
         return self._restore(lambda: self._changed_rows)
 
     def _changed_rows(self, name: str, rows: TableDelta) -> TableDelta:
-        marks, wanted = self._marks[name], self._absent[name].contains(rows.fids)
+        marks = self._marks[name]
+        wanted = self._absent[name].contains(rows.fids)
         numbers = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )[0][: wanted.size]
@@ -104,7 +111,9 @@ class Comparison:
     def apply(self, earlier: Shard, on_progress: Callable[[], None]) -> None:
         """Remove the new rows from the live shard, and write the rows of load_earlier_state(). Needs the shard's lock."""
         for name, table in self._live_tables.items():
-            arrays, layout, marks = table.rows.arrays, table.rows.layout, self._marks[name]
+            arrays = table.rows.arrays
+            layout = table.rows.layout
+            marks = self._marks[name]
             for at in range(0, marks.size, _PIECE_ROWS):
                 starts = (at + np.flatnonzero(marks[at : at + _PIECE_ROWS] == _NEW)) * layout.stride
                 starts = starts[arrays.meta[starts + layout.epoch_at] != FREE_EPOCH]

@@ -96,7 +96,8 @@ class ShardServer(ShardAccess):
 
     def hello(self) -> ShardServerStatus:
         with self._lock:
-            held, following = self._held_shard, self._replication
+            held = self._held_shard
+            following = self._replication
         poll = None if held is None else held.poll()
         now_s = self._clock.monotonic_s()
         return ShardServerStatus(
@@ -275,7 +276,8 @@ class ShardServer(ShardAccess):
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
                 return result
             crash_point("shard_rollback.load")
-            earlier, result = found.load_earlier_state(), replace(result, is_too_large=False)
+            earlier = found.load_earlier_state()
+            result = replace(result, is_too_large=False)
             with self._lock:
                 self._accept_term_locked(term)
                 self._stop_following()
@@ -387,7 +389,8 @@ class ShardServer(ShardAccess):
         self._replication = self._followed = None
 
     def _replace_shard(self, held: ConcurrentShard | None) -> None:
-        before, self._held_shard = self._held_shard, held
+        before = self._held_shard
+        self._held_shard = held
         self._last_rollback = None
         if before is not None:
             before.close()

@@ -57,7 +57,9 @@ class Meeting:
         """Return the worker's rotation, or None if it has not started. An arrival may be repeated."""
         with self._changed:
             if arrival.generation > self._generation:
-                self._generation, self._latest, self._agreed = arrival.generation, {}, {}
+                self._generation = arrival.generation
+                self._latest = {}
+                self._agreed = {}
             known = self._latest.get(arrival.member)
             is_new = known is None or known.attempt < arrival.attempt
             if is_new and arrival.generation == self._generation:

@@ -35,7 +35,9 @@ def warm_up(spec: ShardSpec) -> None:
 
 @lru_cache(maxsize=4)
 def _warm_up_kernels(spec: ShardSpec) -> None:
-    leader, standby, late = Shard(spec), Shard(spec), Shard(spec)
+    leader = Shard(spec)
+    standby = Shard(spec)
+    late = Shard(spec)
     fids = {table.name: synthetic_fids(table) for table in spec.tables}
     blocks = []
     for step in range(2):  # the first step creates rows, the second updates them
@@ -61,7 +63,8 @@ def synthetic_fids(table: TableSpec) -> U64:
 
 
 def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
-    rows, state = {}, {}
+    rows = {}
+    state = {}
     for table in shard.spec.tables:
         own = fids[table.name]
         zeros = np.zeros((own.size, table.update_width), np.float32)

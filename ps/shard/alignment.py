@@ -150,11 +150,14 @@ class Aligner:
         else:
             reader.must_read = False
         if report.state == "idle":
-            reader.state, reader.window, reader.is_skipped = "idle", None, False
+            reader.state = "idle"
+            reader.window = None
+            reader.is_skipped = False
         self._advance_window(now_s, records)
         window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
         if report.state == "waiting":
-            window, reader.window = reader.window, None
+            window = reader.window
+            reader.window = None
             window = window and self._grant_window(window, report, records)
         elif report.state == "read" and not reader.is_skipped and self._is_any_worker_reading():
             window = None
@@ -187,12 +190,14 @@ class Aligner:
             return
         if self._rules is None or member.stage > self._rules.stage:
             self._readers.clear()
-            self._window, self._awaited_partitions = Window(-1), 0
+            self._window = Window(-1)
+            self._awaited_partitions = 0
             # Some workers may have been behind when the job stopped or this shard failed.
             self._horizon = (
                 trained.event_ts_us // (TICK_S * 1_000_000) + 1 if trained.records else -1
             )
-        self._rules, self._blocked_s = member, None
+        self._rules = member
+        self._blocked_s = None
         new = _WorkerState(set(member.partitions), now_s)
         for other_key, other in list(self._readers.items()):
             if other_key[0] > key[0]:
@@ -210,13 +215,16 @@ class Aligner:
     def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
         if reader.window is not None and reader.report == report:
             return
-        tick, window = report.ticks[0], self._window
+        tick = report.ticks[0]
+        window = self._window
         if reader.state == "idle":
             # Records that arrive late see the events that arrived before them, as they do with one worker.
             self._horizon = min(self._horizon, tick)
         if reader.state != "waiting":
             reader.waiting_since_s = now_s
-        reader.report, reader.window, reader.must_read = report, None, False
+        reader.report = report
+        reader.window = None
+        reader.must_read = False
         reader.is_skipped &= tick < self._horizon
         reader.state = "waiting"
         is_within = self._begin <= tick <= window.end and not window.has_barrier
@@ -240,12 +248,14 @@ class Aligner:
         for reader in readers:
             is_silent = is_overdue and reader.state != "idle" and now_s - reader.since_s > timeout_s
             if is_silent or (is_urgent and _is_behind_in_event_time(reader, first)):
-                reader.is_skipped, reader.must_read = True, False
+                reader.is_skipped = True
+                reader.must_read = False
                 self.version += 1
         if self._is_any_worker_reading():
             return
         if self._window.has_barrier and self._horizon < self._window.end:
-            self._horizon, self._blocked_s = self._window.end, None
+            self._horizon = self._window.end
+            self._blocked_s = None
             self.version += 1
         waiting = [reader for reader in waiting if not reader.is_skipped]
         if not waiting or any(
@@ -274,12 +284,14 @@ class Aligner:
         end = max(end, begin + (rules.drift_ticks or 0))
         has_barrier = rules.drift_ticks is None and end > begin
         self._begin, self._window = begin, Window(end, has_barrier=has_barrier)
-        self._awaited_partitions, self._blocked_s = 0, None
+        self._awaited_partitions = 0
+        self._blocked_s = None
         for reader in waiting:
             if reader.tick is not None and reader.tick <= end:
                 is_behind = self._is_behind(reader.tick)
                 reader.window = Window(end, has_barrier=has_barrier, is_behind=is_behind)
-                reader.state, reader.must_read = "working", has_barrier
+                reader.state = "working"
+                reader.must_read = has_barrier
         if not has_barrier:
             self._horizon = max(self._horizon, end)
         self.version += 1

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 def row_dot_products(grads: F32, rows: F32) -> F32:
     """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
-    found, flat = np.empty(len(grads), np.float32), as_kernel_input(rows).reshape(grads.size)
+    found = np.empty(len(grads), np.float32)
+    flat = as_kernel_input(rows).reshape(grads.size)
     write_dot_products(as_kernel_input(grads).ravel(), flat, grads.shape[1], found)
     return found
 
@@ -35,16 +36,15 @@ def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> 
     """
     if (pulled := gradients.projections) is None:
         return gradients
-    grads, counts, flat = (
-        as_kernel_input(gradients.grads),
-        as_kernel_input(gradients.counts),
-        rows.ravel(),
-    )
+    grads = as_kernel_input(gradients.grads)
+    counts = as_kernel_input(gradients.counts)
+    flat = rows.ravel()
     compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(pulled), fields)
     return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
 
 
 def warm_up_compensation() -> None:
     """Compile or load the kernels."""
-    rows, counts = np.ones((1, 1), np.float32), np.ones(1, np.uint32)
+    rows = np.ones((1, 1), np.float32)
+    counts = np.ones(1, np.uint32)
     compensate(rows[0], rows[0], 1, counts, row_dot_products(rows, rows), 1)

@@ -136,11 +136,15 @@ class ShardSteps:
         budget: MemoryBudget,
         example: ExamplePush,
     ) -> None:
-        self._table, self._dense, self._progress, self._budget = table, dense, progress, budget
+        self._table = table
+        self._dense = dense
+        self._progress = progress
+        self._budget = budget
         self._stepper = ExampleStepper(
             table, example, dense.kernel_args(example.dense), _read_kalman_state(dense, example)
         )
-        self.predict, self.apply = self._stepper.predict, dense.apply
+        self.predict = self._stepper.predict
+        self.apply = dense.apply
 
     @property
     def now_s(self) -> int:

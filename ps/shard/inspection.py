@@ -116,7 +116,8 @@ def _find_slot_policy(spec: TableSpec, slot: int) -> SlotPolicy | None:
 def _inspect_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
     fids = np.array([fid], dtype=np.uint64)
     table = shard.table(spec.name)
-    row, slot = table.inspect(fid), fid >> _SLOT_BITS
+    row = table.inspect(fid)
+    slot = fid >> _SLOT_BITS
     policy = _find_slot_policy(spec, slot)
     ttl_s = None if policy is None else policy.ttl_s
     return InspectedRow(

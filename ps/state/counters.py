@@ -153,7 +153,8 @@ class CounterValues:
             means = zip(self.means[row, :, column].tolist(), self.windows_s, strict=True)
             known = [f"{mean:.4g} in {format_duration(s)}" for mean, s in means if mean == mean]
             parts.append(f"mean {name} {', '.join(known) or 'not known'}")
-        first, last = int(self.first_s[row]), int(self.last_s[row, 0])
+        first = int(self.first_s[row])
+        last = int(self.last_s[row, 0])
         parts.append(
             f"first seen {_format_duration(now_s - first)} ago, last {_format_duration(now_s - last)} ago"
         )
@@ -169,10 +170,12 @@ def encode_count_and_sum(numbers: F64) -> U32:
     units = np.rint(np.abs(np.where(given, numbers, 0.0)) * 2.0**FRACTION_BITS)
     half = 2 * PART_BITS
     upper = np.floor(units * 2.0**-half)
-    low, high = (units - upper * 2.0**half).astype(np.int64), upper.astype(np.int64)
+    low = (units - upper * 2.0**half).astype(np.int64)
+    high = upper.astype(np.int64)
     # Negative numbers are stored in two's complement.
     below = numbers < 0
-    low, high = np.where(below, -low, low), np.where(below, -high, high)
+    low = np.where(below, -low, low)
+    high = np.where(below, -high, high)
     high += low >> half
     parts = (
         given.astype(np.int64),
@@ -204,7 +207,9 @@ def decode_counters(
     rule: WindowedCounters, rows: F32, features: Features | None, now_s: int
 ) -> CounterValues:
     """Decode rows as of an event time. The stored `features` provide the label names."""
-    n_outcomes, windows_s, numbers = rule.outcomes, rule.windows_s, rule.numbers
+    n_outcomes = rule.outcomes
+    windows_s = rule.windows_s
+    numbers = rule.numbers
     words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
     cells = _window_cells(rule, words)
     last = words[:, LAST, np.newaxis]
@@ -240,11 +245,13 @@ def _decode_means(cells: I64, shares: F64) -> F64:
     parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
     sizes = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
     counts = (parts[..., :COUNT_PARTS, :] * sizes[:COUNT_PARTS]).sum(axis=-2)
-    sums, most = parts[..., COUNT_PARTS:, :], (1 << PART_BITS) - 1
+    sums = parts[..., COUNT_PARTS:, :]
+    most = (1 << PART_BITS) - 1
     below = sums[..., -1:, :] > most // 2
     units = (np.where(below, most - sums, sums) * sizes[: PARTS - COUNT_PARTS]).sum(axis=-2)
     units = np.where(below[..., 0, :], -1.0 - units, units)
-    total, n = (units * shares).sum(axis=-1), (counts * shares).sum(axis=-1)
+    total = (units * shares).sum(axis=-1)
+    n = (counts * shares).sum(axis=-1)
     return np.where(n > 0, total * 2.0**-FRACTION_BITS / np.where(n > 0, n, 1.0), np.nan)
 
 

@@ -24,7 +24,8 @@ def parse_counter_settings(stored: str) -> dict[str, Any] | None:
     """Parse statistics settings from an older release's text format. Return None for any other string."""
     if (found := _COUNTERS.match(stored)) is None:
         return None
-    windows_s, numbers = json.loads(f"[{found[2]}]"), json.loads(found[3] or "[]")
+    windows_s = json.loads(f"[{found[2]}]")
+    numbers = json.loads(found[3] or "[]")
     return {"outcomes": int(found[1]), "windows_s": windows_s, "numbers": numbers}
 
 

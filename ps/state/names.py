@@ -119,7 +119,8 @@ def read_checkpoint_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[s
     """Return each feature ID's original string, or None, from checkpoint rows sorted by ID."""
 
     def read_rows(table: str, wanted: U64) -> F32:
-        rows, stored = np.zeros((len(wanted), _WIDTHS[table]), np.float32), tables.get(table)
+        rows = np.zeros((len(wanted), _WIDTHS[table]), np.float32)
+        stored = tables.get(table)
         if stored is not None and stored.fids.size:
             places = np.minimum(np.searchsorted(stored.fids, wanted), stored.fids.size - 1)
             present = stored.fids[places] == wanted

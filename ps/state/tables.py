@@ -41,7 +41,8 @@ def state_table_spec(
 def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_capacity() first."""
     table.advance_clock(now_s)
-    rows, fids = table.rows, as_fids(fids[table.rows.filter_writable(fids)])
+    rows = table.rows
+    fids = as_fids(fids[table.rows.filter_writable(fids)])
     if table.spec.on_full == "error":
         rows.free_capacity_for(fids)
     removed = rows.reserve_removals(rows.max_removals(fids.size))
@@ -58,7 +59,8 @@ def _load_add_counts() -> Callable[..., None]:
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
-    rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
+    rows = table.rows
+    limit = cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     taken = rows.filter_writable(fids)
     given = as_fids(fids[taken]), as_kernel_input(updates[taken]).reshape(-1), limit, rows.clock_s
@@ -69,7 +71,8 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
 
 def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> None:
     """Write the rows that are new or whose TTL would end later. See AttachToEmbedding."""
-    width, due = table.spec.width, ~table.contains(fids)
+    width = table.spec.width
+    due = ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
     times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
     for slot, ttl_s in (
@@ -126,7 +129,8 @@ class StateTables:
                 rows = rows[taken]
                 if isinstance(rule, EntryRule):
                     fids, places = np.unique(fids, return_inverse=True)
-                    entries, rows = np.array(rows), table.pull(fids)
+                    entries = np.array(rows)
+                    rows = table.pull(fids)
                     rule.add(rows, places, entries)
                 elif not isinstance(rule, Overwrite):
                     rows = rule.merge(table.pull(fids), rows)
@@ -162,7 +166,8 @@ class StateTables:
         return found
 
     def _has_embedding(self, fids: U64) -> Bool:
-        found, own_slots = np.zeros(fids.size, np.bool_), fids >> _SLOT_BITS
+        found = np.zeros(fids.size, np.bool_)
+        own_slots = fids >> _SLOT_BITS
         for name, slots in self._embeddings.items():
             for slot in slots:
                 if (own := own_slots == slot).any():

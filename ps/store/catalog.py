@@ -316,7 +316,8 @@ class CheckpointCatalog:
     ) -> dict[tuple[int, Cursor], int]:
         found = {}
         for info in self.location.list(folder):
-            at, shard = parse_cursor(info.name), parse_shard_number(info.name)
+            at = parse_cursor(info.name)
+            shard = parse_shard_number(info.name)
             if at is not None and shard is not None and info.name == name_of(shard, at):
                 found[shard, at] = info.size
         return found

@@ -379,7 +379,9 @@ def _run_length_encode(cursors: tuple[Cursor, ...]) -> list[list[int]]:
 def _read_run_length_cursors(fields: FieldReader) -> tuple[Cursor, ...]:
     cursors: list[Cursor] = []
     for run in fields.read_entries("run of blocks", 3):
-        epoch, generation, count = run.read_int(), run.read_signed(), run.read_int(1, _MOST_BLOCKS)
+        epoch = run.read_int()
+        generation = run.read_signed()
+        count = run.read_int(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
             raise run.corruption_error(
                 f"gives one shard more than the limit of {_MOST_BLOCKS:,} incremental files"
@@ -393,7 +395,8 @@ def _read_run_length_cursors(fields: FieldReader) -> tuple[Cursor, ...]:
 def _read_ranges(entry: FieldReader) -> tuple[tuple[int, int], ...]:
     ranges = []
     for pair in entry.read_entries("range", 2):
-        begin, end = pair.read_int(), pair.read_int()
+        begin = pair.read_int()
+        end = pair.read_int()
         if begin >= end:
             raise pair.corruption_error(
                 f"[{begin}, {end}) is empty, but a range of stream offsets must end after it begins"

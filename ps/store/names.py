@@ -153,12 +153,10 @@ def parse_cursor(name: str) -> Cursor | None:
 
 def is_store_file(name: str) -> bool:
     """Return whether a file name belongs to the store's layout."""
-    at, shard, fencing_token, snapshot = (
-        parse_cursor(name),
-        parse_shard_number(name),
-        parse_fencing_token(name),
-        parse_snapshot(name),
-    )
+    at = parse_cursor(name)
+    shard = parse_shard_number(name)
+    fencing_token = parse_fencing_token(name)
+    snapshot = parse_snapshot(name)
     expected = {
         IDENTITY,
         DEFINITION,

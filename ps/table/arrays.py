@@ -77,7 +77,8 @@ def with_output_buffers(
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
     else:
-        whole, bounds = memory.allocate(sum(sizes)), pairwise(accumulate(sizes, initial=0))
+        whole = memory.allocate(sum(sizes))
+        bounds = pairwise(accumulate(sizes, initial=0))
         fids, weights, state, seen_s = (whole[begin:end] for begin, end in bounds)
     return arrays._replace(
         out_fids=fids.view(np.uint64),

@@ -22,7 +22,8 @@ class MemoryBudget:
     """The limit for a shard's rows, or None. Once it is reached, each table keeps the size that it has."""
 
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
-        self.limit_bytes, self._evicts = limit_bytes, evicts
+        self.limit_bytes = limit_bytes
+        self._evicts = evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._max_rows: dict[Table, int] = {}
         capped = [t for t in self._row_bytes if getattr(t.spec.rule, "is_capped", False)]
@@ -35,7 +36,8 @@ class MemoryBudget:
         """The share of the limit in use. Freed rows count, because only their own table can reuse them."""
         if self.limit_bytes is None:
             return 0.0
-        total, addresses = 0, 0.0
+        total = 0
+        addresses = 0.0
         for table, size in self._row_bytes.items():
             total += (used := table.rows.used_rows) * size
             if table.spec.capacity_rows is None:

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: bool = False) -> None:
     """Raise ShapeError if gradients have the wrong shape or dtype for the table."""
-    n, width = gradients.fids.size, spec.width + (spec.state_width if with_state else 0)
+    n = gradients.fids.size
+    width = spec.width + (spec.state_width if with_state else 0)
     if spec.is_state_table:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != UINT64 or gradients.fids.ndim != 1:
@@ -54,7 +55,9 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
 
 def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     """Raise ShapeError if the arrays of the examples are inconsistent."""
-    fids, offsets, labels = as_fids(examples.fids), examples.offsets, examples.labels
+    fids = as_fids(examples.fids)
+    offsets = examples.offsets
+    labels = examples.labels
     name = spec.name
     if offsets.shape != (labels.size + 1,) or offsets.dtype != np.int64:
         raise ShapeError(f"table {name!r}: the offsets of n examples must be int64[n + 1]")

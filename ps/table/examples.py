@@ -83,7 +83,8 @@ def kalman_kernel_args(
     """Return the arguments of the Kalman kernel, and where the last of them gets each example's prediction."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
-    fields, dim = examples.fields, rows.layout.width - 1
+    fields = examples.fields
+    dim = rows.layout.width - 1
     longest = _max_example_length(examples)
     order = plan_slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
@@ -93,7 +94,8 @@ def kalman_kernel_args(
         lookups = lookup_buffers(rows, row_scratch_length(longest, order.longest))
     else:
         table = rows.arrays._replace(words=placed.words), placed.layout
-        removed, lookups = _NO_FIDS, (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
+        removed = _NO_FIDS
+        lookups = (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
     arguments = [
         *table,
         rows.admission_policies(),

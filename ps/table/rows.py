@@ -121,7 +121,8 @@ class TableRows:
         self.epoch, self.unranked = image.epoch, self.used_rows
 
     def _used_views(self) -> list[npt.NDArray[Any]]:
-        arrays, counters = self.arrays, self.arrays.counters
+        arrays = self.arrays
+        counters = self.arrays.counters
         lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
         return [
             arrays.meta[: self.used_rows * self.layout.stride],
@@ -163,7 +164,8 @@ class TableRows:
 
     def stamp_loaded_rows(self) -> None:
         """Stamp some more loaded rows by the data that they hold, because a checkpoint stores no stamps."""
-        at, end = self.layout, self.unranked
+        at = self.layout
+        end = self.unranked
         self.unranked = max(end - 1 - _RANKED_WORDS // at.stride, 0)
         self.epoch = max(self.epoch, _TOP_RANK)
         rows = self.arrays.words[self.unranked * at.stride : end * at.stride].reshape(-1, at.stride)
@@ -195,7 +197,8 @@ class TableRows:
         if at < 0:
             return None
         base = at * self.layout.stride
-        weights_at, state_at = base + self.layout.weights_at, base + self.layout.state_at
+        weights_at = base + self.layout.weights_at
+        state_at = base + self.layout.state_at
         return Row(
             fid=fid,
             last_seen_s=int(self.arrays.meta[base + self.layout.last_seen_at]),
@@ -259,11 +262,9 @@ class TableRows:
 
     def evict(self, count: int) -> None:
         """Free the `count` least recently seen rows of an evenly spaced sample."""
-        at, counters, step = (
-            self.layout,
-            self.arrays.counters,
-            max(self.used_rows // (_SAMPLED * count), 1),
-        )
+        at = self.layout
+        counters = self.arrays.counters
+        step = max(self.used_rows // (_SAMPLED * count), 1)
         rows = np.arange(
             hash((counters.item(index.EVICTED), len(self))) % step, self.used_rows, step
         )
@@ -291,7 +292,8 @@ class TableRows:
 
     def take_new_removals(self) -> U64:
         """Return the part of removed_fids() that no earlier call has returned."""
-        begin, self._reported = self._reported, self.arrays.counters.item(index.REMOVED)
+        begin = self._reported
+        self._reported = self.arrays.counters.item(index.REMOVED)
         return self.removed[begin : self._reported].copy()
 
     def drain_removals(self) -> U64:

@@ -67,7 +67,8 @@ class Sealing:
         return self.pending_rows == 0
 
     def finish(self) -> TableDelta:
-        rows, missing = self._rows, self.pending_rows
+        rows = self._rows
+        missing = self.pending_rows
         if self._removed is None or missing > 0:
             raise SealInProgressError(
                 f"table {rows.spec.name!r}: {missing:,} rows are still to be gathered"
@@ -115,7 +116,8 @@ def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
     step = 1 + _PIECE_WORDS // stride
     for first in range(0, rows.used_rows, step):
         # The kernels see a table that consists of only these rows.
-        arrays, at = rows.arrays, first * stride
+        arrays = rows.arrays
+        at = first * stride
         part = copy(rows)
         part.arrays = arrays._replace(
             words=arrays.words[at:],

@@ -38,7 +38,8 @@ class ExampleStepper:
         beside: KalmanState,
     ) -> None:
         table.check_examples(example)
-        self._table, self._fids = table, example.fids
+        self._table = table
+        self._fids = example.fids
         rows = table.rows
         self._train_args: list[Any] = kalman_kernel_args(rows, example, variable, beside, 0, 0)[0]
         self._kernel = compiled_for(learn_examples, self._train_args)
@@ -59,7 +60,9 @@ class ExampleStepper:
 
     def train_one(self, now_s: int, salt: int) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
-        table, rows, arguments = self._table, self._table.rows, self._train_args
+        table = self._table
+        rows = self._table.rows
+        arguments = self._train_args
         if now_s != self._now_s:
             table.advance_clock(now_s)
             table.admission.advance_clock(table.clock_s)

@@ -54,7 +54,8 @@ _push_found, _push_missing = (
 
 def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
     """Return the gradients and their counts with the types for which the kernels are resolved."""
-    grads, counts = np.asarray(gradients.grads, FLOAT32), np.asarray(gradients.counts, UINT32)
+    grads = np.asarray(gradients.grads, FLOAT32)
+    counts = np.asarray(gradients.counts, UINT32)
     return as_kernel_input(grads).ravel(), as_kernel_input(counts)
 
 
@@ -145,18 +146,23 @@ class Table:
 
     def pull_with_state(self, fids: U64) -> F32:
         """Return each row from after its key to the end of its state (ps.kernels.layout). Missing rows are zeros."""
-        rows, layout, policies = self._rows, self._whole_layout, self._zero_policies
+        rows = self._rows
+        layout = self._whole_layout
+        policies = self._zero_policies
         out = np.empty((fids.size, layout.width), np.float32)
         _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
         return out
 
     def evidence(self, fids: U64) -> F32:
         """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
-        rows, optimizer, present = self._rows, self.spec.optimizer, self.contains(fids)
+        rows = self._rows
+        optimizer = self.spec.optimizer
+        present = self.contains(fids)
         # Pull one column of the optimizer state as if it were the weights.
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
-        state, found = np.empty(present.sum(), np.float32), np.zeros(len(fids), np.float32)
+        state = np.empty(present.sum(), np.float32)
+        found = np.zeros(len(fids), np.float32)
         _pull(rows.reading, layout, rows.policies, fids[present], state, *scratch())
         found[present] = optimizer.evidence(state[:, None])
         return found
@@ -188,12 +194,15 @@ class Table:
 
         now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """
-        rows, fids, now_s = self._rows, as_fids(gradients.fids), self._advance_clock(now_s)
+        rows = self._rows
+        fids = as_fids(gradients.fids)
+        now_s = self._advance_clock(now_s)
         counters = rows.arrays.counters
         is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
         if is_tight and self.spec.on_full == "error":
             rows.free_capacity_for(fids)
-        admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
+        admitted = counters.item(index.ADMITTED)
+        rejected = counters.item(index.REJECTED)
         grads, counts = _flatten_gradients(gradients)
         policies = rows.admission_policies()
         retentions = gradients.projections if grads.size > fids.size * self.spec.width else None

@@ -178,7 +178,8 @@ class PredictClient(ServiceClient):
             max_per=max_per,
             page=page,
         )
-        request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
+        request.include_had = include_had
+        request.ignore_unknown_features = ignore_unknown_features
         request.will_report = will_report
         response = self._call_method(
             "Recommend", request, model, event_ts_us, request_id, timeout_s
@@ -223,7 +224,8 @@ class PredictClient(ServiceClient):
         request_id: str,
         timeout_s: float | None,
     ) -> Any:
-        request.model, request.request_id = model, request_id
+        request.model = model
+        request.request_id = request_id
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
         return self._call_with_failover(method, request, timeout_s)

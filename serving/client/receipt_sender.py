@@ -36,10 +36,12 @@ class ReceiptSender:
         self._token = token
         self._clock = clock
         self._pause_s = RECEIPT_PAUSE_S
-        self._prefix, self._numbers = uuid.uuid4().hex, count()
+        self._prefix = uuid.uuid4().hex
+        self._numbers = count()
         self._has_request_ids = self._accepts_receipts = True
         self._queue: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
-        self._added, self._closed = threading.Event(), threading.Event()
+        self._added = threading.Event()
+        self._closed = threading.Event()
         self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
 

@@ -53,7 +53,8 @@ class ServerList:
 
     def round_robin(self) -> Iterator[Upstream]:
         """Yield every server once, healthy ones first, rotating the starting point on each call."""
-        servers, turn = self._servers, next(self._rotation_counter)
+        servers = self._servers
+        turn = next(self._rotation_counter)
         good = [server for server in servers if server.is_healthy()]
         yield from _round_robin(good, turn)
         if len(good) < len(servers):
@@ -84,7 +85,8 @@ class ServerList:
         """Close all connections. Requests in flight fail."""
         with self._changed:
             self._closed = True
-            servers, self._servers = self._servers, ()
+            servers = self._servers
+            self._servers = ()
             self._changed.notify_all()
         for server in servers:
             server.close()

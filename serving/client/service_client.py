@@ -218,7 +218,8 @@ class ServiceClient(CloseOnExit):
     def _wait_with_hedging(self, begun: InFlightCall, hedge_after_s: float) -> Any:
         """Wait for a request in flight, and also send it to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
-        requested, winner = {begun.call: begun.server}, None
+        requested = {begun.call: begun.server}
+        winner = None
         try:
             winner, response = self._first_response(begun, hedge_after_s, requested)
             return response
@@ -234,7 +235,8 @@ class ServiceClient(CloseOnExit):
         begun.call.add_done_callback(done.put)
         failure: PredictError | None = None
         left_s = self._remaining_s(begun.deadline_s)
-        wait_s, ended = min(hedge_after_s, left_s), 0
+        wait_s = min(hedge_after_s, left_s)
+        ended = 0
         while ended < len(requested):
             try:
                 call = done.get(timeout=max(wait_s, 0.0))
@@ -248,7 +250,8 @@ class ServiceClient(CloseOnExit):
                         requested[hedge] = other
                         hedge.add_done_callback(done.put)
                 continue
-            by, ended = requested[call], ended + 1
+            by = requested[call]
+            ended = ended + 1
             try:
                 return call, self._validate_response(call.result(), by)
             except grpc.FutureCancelledError:

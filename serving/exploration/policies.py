@@ -154,13 +154,17 @@ def sample_slate(
     random_share: The share of request IDs that get a uniformly random slate. All propensities include it.
     are_logits: False if `logits` holds the predictions themselves.
     """
-    n, policy, key = len(logits), explore.policy, request_id.encode()
+    n = len(logits)
+    policy = explore.policy
+    key = request_id.encode()
     if len(deviations) != n:
         raise ValueError(f"there are {n} logits, but {len(deviations)} standard deviations")
-    k, seed = min(explore.places, n), xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
+    k = min(explore.places, n)
+    seed = xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
     is_random = xxhash.xxh3_64_intdigest(key, _RANDOM_SHARE_SEED) < (random_share or 0) * 2.0**64
     given = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
-    rule, samples = [0.0, 0.0, 0.0, 0.0], None
+    rule = [0.0, 0.0, 0.0, 0.0]
+    samples = None
     match policy:
         case Optimistic():
             rule = [policy.deviations, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE]
@@ -175,9 +179,11 @@ def sample_slate(
             if not is_random:
                 given, samples = _choose_thompson(logits, deviations, k, key)
     chosen, seed = (np.empty(k, np.int64), seed) if given is None else (given, -1)
-    greedy, out = np.empty(k, np.bool_), np.zeros(3 * k + n)
+    greedy = np.empty(k, np.bool_)
+    out = np.zeros(3 * k + n)
     fill_slate(logits, deviations, np.array(rule), seed, chosen, greedy, out)
-    scores, propensities = out[: 2 * k], out[2 * k : 3 * k]
+    scores = out[: 2 * k]
+    propensities = out[2 * k : 3 * k]
     if samples is not None:
         scores[:k] = samples
     if isinstance(policy, Thompson):
@@ -200,8 +206,10 @@ def _mix_in_uniform(propensities: F64, n: int, share: float) -> None:
 
 def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F64]:
     """Return the candidates that Thompson sampling chooses, and their samples."""
-    draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
-    chosen, samples = np.empty(k, np.int64), np.empty(k)
+    draws = np.random.default_rng(xxhash.xxh3_64_intdigest(key))
+    left = logits.copy()
+    chosen = np.empty(k, np.int64)
+    samples = np.empty(k)
     at_once = BRIEF // len(left) + 1
     for place in range(0, k, at_once):
         part = chosen[place : place + at_once]
@@ -211,7 +219,8 @@ def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[
 
 
 def _choose_epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
-    draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
+    draws = np.random.default_rng(xxhash.xxh3_64_intdigest(key))
+    left = logits.copy()
     chosen = np.empty(k, np.int64)
     for place in range(k):
         explores = draws.random() < epsilon

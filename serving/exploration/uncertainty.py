@@ -54,7 +54,8 @@ def candidates_uncertainty(
         evidence = source.read({name: candidates.fids}).rows[name].ravel()
         prior = _prior_variance(stores[name], len(fields))
     else:  # each table has its own prior, which counts as evidence
-        evidence, prior = np.empty(len(candidates.fids), np.float32), np.inf
+        evidence = np.empty(len(candidates.fids), np.float32)
+        prior = np.inf
         for table, at in candidates.layout.split_by_table(candidates.fids).items():
             if (name := evidence_table_name(table)) not in stores:
                 return None
@@ -63,8 +64,10 @@ def candidates_uncertainty(
     gains = _step_size_gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
     if candidates.lists is None:
-        places, poolings = candidates.places, np.full(len(fields), SUM)
-        offsets, factors = np.arange(len(places) + 1), None
+        places = candidates.places
+        poolings = np.full(len(fields), SUM)
+        offsets = np.arange(len(places) + 1)
+        factors = None
     else:
         places, offsets, _, poolings, _, factors = candidates.lists
         gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
@@ -100,19 +103,22 @@ def estimate_uncertainty(
         return None
     wanted = {name: inputs.lookups[table].fids for table, name in tables.items()}
     evidence = source.read(wanted).rows
-    n, fields = inputs.batch.size, layout.fields
+    n = inputs.batch.size
+    fields = layout.fields
     gains = _step_size_gains(inputs.dense, len(fields))
     variances = {
         table: 1
         / (1 / _prior_variance(stores[name], len(fields)) + evidence[name][:, 0].astype(np.float64))
         for table, name in tables.items()
     }
-    whole, own = np.zeros(n), np.zeros(n)
+    whole = np.zeros(n)
+    own = np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
         if field.uses_attention:  # its weights are not part of the logit
             continue
         lookup = inputs.lookups[field.table]
-        places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
+        places = lookup.inverse[field.name]
+        offsets = inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
         if field.weighted:
             factors = field.id_factors(inputs.batch.columns[field.name])

@@ -116,7 +116,9 @@ class ServingChild:
     """
 
     def __init__(self, channel: ProcessChannel, spec: ServingProcessSpec) -> None:
-        self._channel, self._spec, self._parent = channel, spec, channel.creator_pid
+        self._channel = channel
+        self._spec = spec
+        self._parent = channel.creator_pid
         start_tracing(spec.config.tracing, spec.name)
         self._replica = Replica(spec.model, {}, SystemClock())
         self._predictor = spec.predictor(self._replica)
@@ -194,7 +196,8 @@ class ServingChild:
     def _serve_after_parent_exit(self) -> None:
         """Keep serving after the parent process dies, until a new replica takes over or a timeout passes."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
-        clock, config = SystemClock(), self._spec.config
+        clock = SystemClock()
+        config = self._spec.config
         until_s = clock.monotonic_s() + (self._spec.orphaned_s or 0.0)
         while clock.monotonic_s() < until_s and not is_port_serving(
             config.host, config.port, not_by=self._parent
@@ -246,7 +249,8 @@ class SoleChild(ServingChild):
     def _send_report(self, *, has_changed: bool = False) -> None:
         with self._report_lock, suppress(OSError):
             # The number is read first, so that the rest is at least as new as that poll.
-            polled, models = self._last_poll_number, self._models
+            polled = self._last_poll_number
+            models = self._models
             metrics = list(self._server.metrics.registry.collect())
             self._channel.send(
                 ProcessState(

@@ -42,7 +42,8 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
     error: Exception | None
     with suppress(EOFError, OSError):
         while True:
-            sent, error = channel.receive()[0], None
+            sent = channel.receive()[0]
+            error = None
             try:
                 append(pa.ipc.open_stream(sent).read_next_batch())
             except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it

@@ -252,7 +252,8 @@ class MultiprocessServer:
             )
 
     def _build_process_spec(self, port: int) -> ServingProcessSpec:
-        predictor, replica = self._predictor, self._predictor.replica
+        predictor = self._predictor
+        replica = self._predictor.replica
         return ServingProcessSpec(
             features=predictor.spec,
             make_model=predictor.make_model,
@@ -422,7 +423,8 @@ class MultiprocessServer:
                 self._changed.wait_for(lambda: self._stopping or self._stale_processes())
                 if self._stopping:
                     return
-                newest, behind = self._newest, self._stale_processes()
+                newest = self._newest
+                behind = self._stale_processes()
             assert newest is not None  # noqa: S101  # otherwise no process is behind
             is_sent = self._send_version(newest, behind)
             with self._changed:

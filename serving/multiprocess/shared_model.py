@@ -90,7 +90,8 @@ class AttachedRows:
                 reader = self._readers.get(rows.memory)
                 if reader is None:
                     table = pickle.loads(rows.table)  # noqa: S301  # from the parent process
-                    file, stride = files[rows.memory], table.row_format.stride
+                    file = files[rows.memory]
+                    stride = table.row_format.stride
                     memory = RowMemory.attach_readonly(file, rows.capacity_rows, stride)
                     reader = RowReader(table, memory)
                 here[name] = readers[rows.memory] = reader

@@ -125,7 +125,8 @@ class SoleProcessServer(MultiprocessServer):
     @property
     def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
-        state, wanted = self._state, self._desired_models
+        state = self._state
+        wanted = self._desired_models
         return state.awaits_live or (wanted is not None and wanted.version != state.models.version)
 
     def set_desired_models(self, wanted: ServedModels) -> None:
@@ -204,12 +205,14 @@ class SoleProcessServer(MultiprocessServer):
                 if self._is_listening:
                     process.try_send(Listen())  # for a replacement
                 with self._changed:
-                    process.is_serving, self._fault = True, None
+                    process.is_serving = True
+                    self._fault = None
                     self._changed.notify_all()
                 self._on_change()
             case StartFailed(reason) if not self._has_listened:
                 with self._changed:  # a replacement would fail too
-                    self._fault, self._stopping = reason, True
+                    self._fault = reason
+                    self._stopping = True
                     self._changed.notify_all()
             case _:
                 super()._on_message(instance, process, message)

@@ -47,13 +47,15 @@ class RequestFeatures(NamedTuple):
 
     def to_batch(self) -> Batch:
         """Expand the features to one example per candidate."""
-        size, columns = self.ids.size, self.ids.columns(range(len(self.ids.order)), repeat=True)
+        size = self.ids.size
+        columns = self.ids.columns(range(len(self.ids.order)), repeat=True)
         return Batch(size, columns, self.numbers, np.full(size, self.event_ts_us, np.int64))
 
 
 def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
     """Return the features that slow down every Predict request, each with the reason."""
-    computed, reasons = {column.name for column in spec.computed}, {}
+    computed = {column.name for column in spec.computed}
+    reasons = {}
     for feature in spec.input_features:
         if not computed.isdisjoint(feature.columns):
             reasons[feature.name] = "a computed column puts all features on the general path"
@@ -90,7 +92,9 @@ class CellFeatures:
     """The thread-safe feature extractor for requests whose columns begin with those of a specification."""
 
     def __init__(self, spec: FeatureSpec, max_ids: int | None) -> None:
-        self._layout, self._missing, self._max_ids = spec.layout, spec.missing, max_ids
+        self._layout = spec.layout
+        self._missing = spec.missing
+        self._max_ids = max_ids
         self._columns = {name: at for at, name in enumerate(spec.columns)}
         self._fields = {name: at for at, name in enumerate(spec.layout.field_names)}
         given = [feature for feature in spec.input_features if not _is_constant(spec, feature)]
@@ -121,7 +125,8 @@ class CellFeatures:
         )
 
         nulls = pa.RecordBatch.from_pydict(dict.fromkeys(("\0", *spec.columns), pa.nulls(1)))
-        empty, fixed = InputRows(nulls, np.zeros(1, np.int64)), spec.fixed_inference_rows
+        empty = InputRows(nulls, np.zeros(1, np.int64))
+        fixed = spec.fixed_inference_rows
         constant = [feature for feature in spec.fid_features if _is_constant(spec, feature)]
         self._constant_ids = {f.name: f.extract(fixed.get(f.name, empty), {}) for f in constant}
         self._constant_count = sum(max(len(ids.fids), 1) for ids in self._constant_ids.values())
@@ -155,10 +160,12 @@ class CellFeatures:
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return a request's features, or None if it is invalid or has too many IDs."""
-        size, count = request.size, len(self._ids)
+        size = request.size
+        count = len(self._ids)
         body = request.data
         cells = request.kinds, request.words, request.firsts, request.varies
-        order, unusual = np.empty(count, np.int64), np.empty(count + len(self._numbers), np.int64)
+        order = np.empty(count, np.int64)
+        unusual = np.empty(count + len(self._numbers), np.int64)
         offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
         fids = np.empty(count * size + self._ids_per_byte * len(body), np.uint64)
         weights = np.empty(len(fids), np.float32) if self._has_weights else _NO_WEIGHTS
@@ -169,7 +176,8 @@ class CellFeatures:
         entries = FidColumn(fids[:total], ends, weights[:total] if self._has_weights else None)
         ids = FieldIds(self._layout, size, order, int(shared), entries)
         redone = [self._ids[at] for at in unusual[:flagged]] if flagged else []
-        numbers, others = self._defaults.repeat(size, axis=0), self._other_numbers
+        numbers = self._defaults.repeat(size, axis=0)
+        others = self._other_numbers
         if self._numbers and (
             bad := cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
         ):
@@ -209,7 +217,8 @@ class CellFeatures:
         self, ids: FieldIds, redone: Sequence[FidFeature], rows: _CellRows
     ) -> FieldIds | None:
         """Add the features that the kernel left out or flagged. Return None if there are too many IDs."""
-        size, done = ids.size, dict(self._constant_ids)
+        size = ids.size
+        done = dict(self._constant_ids)
         compiled = ids.columns(self._members) if self._members else {}
         if redone:
             ids = ids.without([self._fields[feature.name] for feature in redone])
@@ -255,9 +264,12 @@ class _CellRows(InputRows):
         return self._request.column(self._places[name], self.size)
 
     def numeric_column(self, feature: str, name: str) -> NumericColumn:
-        request, at = self._request, self._places[name]
-        begin, count = request.firsts.item(at), self.size if request.varies[at] else 1
-        kinds, words = request.kinds[begin : begin + count], request.words[begin : begin + count]
+        request = self._request
+        at = self._places[name]
+        begin = request.firsts.item(at)
+        count = self.size if request.varies[at] else 1
+        kinds = request.kinds[begin : begin + count]
+        words = request.words[begin : begin + count]
         if wire.TEXT in kinds.tobytes() or not self.missing.is_usual:
             return parse_numbers(self.column(feature, name), self.missing)
         integers = np.where(kinds, words, np.nan)

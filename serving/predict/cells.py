@@ -68,10 +68,12 @@ def cells_to_columns(
 
     The requests must have the same `columns`.
     """
-    table, names = _Cells(requests), requests[0].columns
+    table = _Cells(requests)
+    names = requests[0].columns
     firsts = np.array([request.firsts for request in requests]).T + table.cell_starts
     varies = np.array([request.varies for request in requests]).T
-    columns, size = {}, len(of)
+    columns = {}
+    size = len(of)
     step = max(1, _CELLS_AT_ONCE // max(size, 1))
     for begin in range(0, len(names), step):
         part = slice(begin, begin + step)
@@ -95,7 +97,8 @@ class _Cells:
     """The concatenated cells and bytes of some requests."""
 
     def __init__(self, requests: Sequence[WireRequest]) -> None:
-        self.kinds, self._words = requests[0].kinds, requests[0].words
+        self.kinds = requests[0].kinds
+        self._words = requests[0].words
         if len(requests) > 1:
             self.kinds = np.concatenate([request.kinds for request in requests])
             self._words = np.concatenate([request.words for request in requests])
@@ -105,7 +108,8 @@ class _Cells:
 
     def to_column(self, cells: I64, of: I64) -> Column:
         """Convert cells of the requests `of` to a typed column. Mixed types become strings."""
-        kinds, words = self.kinds[cells], self._words[cells]
+        kinds = self.kinds[cells]
+        words = self._words[cells]
         types = int(np.bitwise_or.reduce(kinds))
         if types & wire.LIST:
             is_list = kinds >= wire.LIST

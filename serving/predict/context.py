@@ -77,7 +77,9 @@ def read_context(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -
     """Return a request's context. It is validated as in read_query(), and raises the same errors."""
     messages = request.context
     check_column_count(len(messages))
-    values, kinds, histories = {}, {}, {}
+    values = {}
+    kinds = {}
+    histories = {}
     for name in sorted(messages):
         if not rules.accepts_column(name, ignore_unknown=request.ignore_unknown_features):
             continue

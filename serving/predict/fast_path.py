@@ -49,7 +49,8 @@ class FastPathReader:
 
     def accept_columns(self, others: Iterable[InputField]) -> None:
         """Parse the inputs of the server's other models too, because impressions must include them."""
-        fields, counted = input_fields(self._spec), {*self._spec.counted_feature_names}
+        fields = input_fields(self._spec)
+        counted = {*self._spec.counted_feature_names}
         fields |= {f.name: f for f in others if f.name not in fields and f.name not in counted}
         names = [name.encode() for name in fields]
         index = np.full(4 << len(names).bit_length(), -1, np.int32)
@@ -107,8 +108,10 @@ class FastPathReader:
         capacity = len(columns) * size + len(body)
         if capacity >= 1 << 31:  # a list's range of cells must fit in a word
             return None
-        kinds, words = np.empty(capacity, np.uint8), np.empty(capacity, np.int64)
-        firsts, varies = np.zeros(len(columns), np.int64), np.zeros(len(columns), np.bool_)
+        kinds = np.empty(capacity, np.uint8)
+        words = np.empty(capacity, np.int64)
+        firsts = np.zeros(len(columns), np.int64)
+        varies = np.zeros(len(columns), np.bool_)
         used, context_bytes = wire.read_cells(data, outline, *arrays, kinds, words, firsts, varies)
         if used < 0:
             return None

@@ -168,7 +168,8 @@ class Predictor:
         if not (self._shares_histories and (query.histories or self.spec.computed)):
             return self.with_served_features(self.predict_batch(batch, wanted), batch)
         # The fast path cannot parse such a request, but its histories should be encoded only once too.
-        layout, size = self.spec.layout, batch.size
+        layout = self.spec.layout
+        size = batch.size
         columns = (collapse_identical(batch.columns[name], size) for name in layout.field_names)
         ids = FieldIds(layout, size, np.empty(0, np.int64), 0, FidColumn.empty(0))
         ids = ids.with_fields(dict(enumerate(columns)))
@@ -314,7 +315,8 @@ class Predictor:
         if fields is None:
             inputs, weights = self.inputs(batch, lookups)
             return model.forward(inputs), inputs, weights
-        layout, (order, shared) = self.spec.layout, fields
+        layout = self.spec.layout
+        (order, shared) = fields
         columns = [batch.columns[layout.fields[at].name].fids for at in order.tolist()]
         columns[:shared] = [column[:1] for column in columns[:shared]]
         ids = FieldIds(layout, batch.size, order, shared, FidColumn(np.concatenate(columns)))
@@ -334,10 +336,12 @@ class Predictor:
             weights = self.weights.read({table: fids[at] for table, at in positions.items()})
             widths = {table: weights.rows[table].shape[1] for table in positions}
             # Renumbering the IDs by table is cheaper than moving each row to its ID's position.
-            order, widest = np.concatenate([*positions.values()]), max(widths.values())
+            order = np.concatenate([*positions.values()])
+            widest = max(widths.values())
             ranks = np.empty_like(order)
             ranks[order] = np.arange(len(order))
-            fids, places = fids[order], ranks[places]
+            fids = fids[order]
+            places = ranks[places]
             rows = np.concatenate([_pad_rows(weights.rows[table], widest) for table in positions])
         given = places, fids, rows, numbers, weights.dense, None, widths
         candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
@@ -365,7 +369,8 @@ class Predictor:
                 needs_batch = True
             else:
                 features = features._replace(ids=replaced)
-        ids, known = features.ids, None
+        ids = features.ids
+        known = None
         if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
             wanted = wanted._replace(items=items)
         if needs_batch:
@@ -388,7 +393,8 @@ class Predictor:
         self, features: RequestFeatures, lookups: LookupBuilder, weights: ModelWeights
     ) -> tuple[FieldIds, ServedFeatures]:
         """Fill in the stateful numbers in place, and return the completed IDs and the values to log."""
-        ids, times = features.ids, _NO_TIMES
+        ids = features.ids
+        times = _NO_TIMES
         keys = ids.columns(self._key_fields)
         if self._repeated_fields:
             keys |= ids.columns(self._repeated_fields, repeat=True)
@@ -397,7 +403,8 @@ class Predictor:
         now_us = weights.version.newest_event_ts_us
         examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
         self.spec.enrichment.run(examples, self.pull)
-        served, filled = {}, {}
+        served = {}
+        filled = {}
         for at, name in self._filled_fields.items():
             column = served[name] = examples.columns[name]
             filled[at] = collapse_identical(column, ids.size)
@@ -419,7 +426,9 @@ class Predictor:
         found = finite_predictions(loss, logits)
         if found is None:
             raise non_finite_error(weights.version)
-        first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
+        first = found[:, 0].copy() if loss.heads else found
+        slate = None
+        spread = None
         values = self.spec.value.expected(found) if self.spec.value and loss.heads else None
         if wanted is not None:
             scores = first if values is None else values
@@ -546,7 +555,8 @@ def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logi
         variants = np.unique(scores, return_inverse=True)[1] * (explore.places == 1)
         keys = np.column_stack([items.view(np.int64), variants])[order]
         is_kept[np.unique(keys, axis=0, return_index=True)[1]] = True
-        kept, wanted = np.sort(order[is_kept]), wanted._replace(items=None)
+        kept = np.sort(order[is_kept])
+        wanted = wanted._replace(items=None)
         slate = choose_slate(wanted, scores[kept], own[kept], are_logits=are_logits)
         return replace(slate, candidates=kept[slate.candidates])
     return sample_slate(

@@ -31,7 +31,8 @@ class IvfIndex:
         """Fit the index's clusters to the item embeddings, but add no items. Raises MissingExtraError."""
         self._faiss = faiss = import_extra("faiss", "search", "approximate search")
         faiss.omp_set_num_threads(1)
-        self.began_with, width = len(items.fids), items.tiles.shape[1]
+        self.began_with = len(items.fids)
+        width = items.tiles.shape[1]
         groups = max(1, min(math.isqrt(self.began_with) // 2, self.began_with // _SAMPLE))
         places = np.random.default_rng(0).choice(np.flatnonzero(items.is_there), groups * _SAMPLE)
         sample = np.nan_to_num(items.factors(places))

@@ -38,7 +38,8 @@ class CatalogItems(NamedTuple):
 
     def top_k(self, user_vector: F32, k: int, allowed: Bool) -> I64:
         """Return the catalog indexes of the exact top k allowed items, best first."""
-        scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
+        scores = np.full(k, -np.inf, np.float32)
+        places = np.full(k, -1)
         sums = np.empty(TILE, np.float32)
         top_k_dot_products(self.tiles.reshape(-1), user_vector, allowed, sums, scores, places)
         places = places[np.argsort(-scores, kind="stable")]
@@ -146,7 +147,8 @@ class ItemCatalog:
         """Allocate `count` catalog indexes, reusing freed ones first."""
         again = self._free[-count:]
         del self._free[-count:]
-        begin, self._used = self._used, self._used + count - len(again)
+        begin = self._used
+        self._used = self._used + count - len(again)
         tiles = -(-self._used // TILE)
         if tiles > len(self._storage.tiles):
             self._storage = self.items.with_capacity(2 * tiles)

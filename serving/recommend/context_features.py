@@ -40,7 +40,8 @@ class ContextReader:
         self._predictor = predictor
         self._spec = spec = predictor.spec
         [item] = (feature for feature in spec.fid_features if feature.name == spec.recommended)
-        self._item, self._column = item.name, item.columns[0]
+        self._item = item.name
+        self._column = item.columns[0]
         of_item = [f for f in spec.features if item.name in (f.name, f.attribute_of)]
         self._item_columns = [column for feature in of_item for column in feature.columns]
         self._crosses = [f for f in spec.features if isinstance(f, Cross) and item.name in f.of]
@@ -92,7 +93,8 @@ class ContextReader:
 
     def item_batch(self, context: Context, given: Batch, fids: U64) -> Batch:
         """Return an example for each item, or else for the context. `given` is from extract(). Raises like it."""
-        size, predictor = len(fids), self._predictor
+        size = len(fids)
+        predictor = self._predictor
         if not size:
             return self._add_stored_features(context, given)
         if self._needs_names or _exceeds_id_limit(context, given, size):
@@ -110,10 +112,13 @@ class ContextReader:
         return add_query_histories(self._spec, batch, context, self._predictor.pull)
 
     def _extract_usual_values(self, context: Context) -> Batch | None:
-        defaults, values = self._defaults, context.values
+        defaults = self._defaults
+        values = context.values
         if defaults is None or not self._counted.isdisjoint(values):
             return None
-        rows, columns, dense = _ContextRows(context), dict(defaults.columns), defaults.dense.copy()
+        rows = _ContextRows(context)
+        columns = dict(defaults.columns)
+        dense = defaults.dense.copy()
         rows.missing = self._spec.missing
         for feature in self._features:
             value = values.get(feature.columns[0]) if feature.columns else None

@@ -81,7 +81,8 @@ class EmbeddingRetriever(Retriever):
 
     def __init__(self, predictor: Predictor, settings: RecommendSettings, most: int) -> None:
         """Create a retriever that scores at most `most` candidates at once."""
-        self._predictor, self._max_items = predictor, most
+        self._predictor = predictor
+        self._max_items = most
         self._spec = spec = predictor.spec
         self._shortlist_size = shortlist_size(settings, spec)
         self._reader = ContextReader(predictor)
@@ -96,7 +97,8 @@ class EmbeddingRetriever(Retriever):
         self._read_rows = partial(read_rows, predictor.weights)
         self._lookups = LookupBuilder({})
         self._lock = threading.Lock()
-        self._user_items, self._exposure = UserItemLog.from_spec(spec), Exposure.from_spec(spec)
+        self._user_items = UserItemLog.from_spec(spec)
+        self._exposure = Exposure.from_spec(spec)
 
     @property
     def default_policy(self) -> Policy | None:
@@ -122,7 +124,8 @@ class EmbeddingRetriever(Retriever):
                 cheap.predict_batch(large, fields=self._fields)
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
-        request, context = search.request, search.context
+        request = search.request
+        context = search.context
         self._reader.check(context)
         excluded = search.excluded.astype(np.uint64) | self._prefix
         given = self._reader.extract(context)
@@ -161,19 +164,23 @@ class EmbeddingRetriever(Retriever):
         self, query: F32, k: int, only: I64 | None, count: int, filters: Sequence[AttributeFilter]
     ) -> U64:
         """Return the top `count` items, after recomputing the stale vectors that may belong to the top k."""
-        keeper, weights = self.keeper, np.append(np.float32(1), query)
+        keeper = self.keeper
+        weights = np.append(np.float32(1), query)
         most = min(
             _RECOMPUTED_LISTS * self._shortlist_size, int(_RECOMPUTED_SHARE * len(keeper.catalog))
         )
         fids = keeper.search(query, max(count, most * keeper.lags_towers), filters, only)
         if len(fids) <= count:
             return fids
-        places, scores, error = keeper.catalog.indices_of(fids), np.empty(0, np.float32), 0.0
+        places = keeper.catalog.indices_of(fids)
+        scores = np.empty(0, np.float32)
+        error = 0.0
         for at in range(0, len(fids), count):
             stale = keeper.catalog.items.factors(places[at : at + count]) @ weights
             with self._lock:
                 fresh = self._factoriser.item_factors(fids[at : at + count]).factors @ weights
-            scores, error = np.append(scores, fresh), max(error, np.abs(fresh - stale).max())
+            scores = np.append(scores, fresh)
+            error = max(error, np.abs(fresh - stale).max())
             # A later item would need a larger error than any so far.
             if np.count_nonzero(scores > stale[-1] + error) >= k:
                 break
@@ -181,7 +188,9 @@ class EmbeddingRetriever(Retriever):
 
     def _user_history(self, context: Context, stored: Batch) -> U64:
         """Return all items that a user has had: in the request, as a guest, or in the histories of `stored`."""
-        spec, pull, batches = self._spec, self._predictor.pull, [stored]
+        spec = self._spec
+        pull = self._predictor.pull
+        batches = [stored]
         items = [self._names_to_fids(context.session)] if context.session else []
         items += [
             query_history_items(spec, f, context) for f in self._histories if isinstance(f, History)
@@ -238,7 +247,8 @@ class EmbeddingRetriever(Retriever):
         """Yield shortlists, each without the items that the last one has shown to be ineligible."""
         is_ranked = not search.request.similar_to
         wanted = min(max(self._shortlist_size * is_ranked, 2 * search.k), self._max_items)
-        exposure, new = self._exposure if is_ranked else None, excluded[:0]
+        exposure = self._exposure if is_ranked else None
+        new = excluded[:0]
         if exposure is not None:
             pull = self._predictor.pull
             count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
@@ -252,7 +262,8 @@ class EmbeddingRetriever(Retriever):
             among=len(self.keeper.catalog),
         )
         while True:
-            kept, filters = search.kept, search.filters + search.unwanted
+            kept = search.kept
+            filters = search.filters + search.unwanted
             fids = self._top_items(find, filters, wanted, excluded)
             searched = len(fids)
             if len(kept) or len(new):
@@ -318,7 +329,9 @@ class _Shortlist(Shortlist):
     """The items of a search, as feature IDs. Only the names of the selected ones are decoded."""
 
     def __init__(self, predictor: Predictor, request: _Request, fids: U64) -> None:
-        self._predictor, self._request, self.fids = predictor, request, fids
+        self._predictor = predictor
+        self._request = request
+        self.fids = fids
         self._batch = request.build_batch(fids)
         self.allowed = np.arange(len(fids))
 
@@ -334,7 +347,8 @@ class _Shortlist(Shortlist):
         is_ranked: bool,
     ) -> None:
         """Score the candidates, and apply the selection rules."""
-        self._shares, self._is_ranked = shares, is_ranked
+        self._shares = shares
+        self._is_ranked = is_ranked
         self._is_chosen = search.slate is not None and len(self.allowed) > 0
         found, logits, spread = self._predict_items(self._batch)
         if not self._is_chosen:
@@ -352,7 +366,8 @@ class _Shortlist(Shortlist):
 
     def _apply_selection_rules(self, exposure: Exposure, *, include_had: bool) -> None:
         """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
-        pull, rules = self._predictor.pull, exposure.rules
+        pull = self._predictor.pull
+        rules = exposure.rules
         self.outcomes = Outcomes.from_rows(
             pull({OUTCOMES: np.append(self.fids, exposure.global_counter_keys[0])})[OUTCOMES]
         )
@@ -380,14 +395,20 @@ class _Shortlist(Shortlist):
 
     def build_response(self, best: I64) -> TopItems:
         """Return the selected items. Those of a policy keep the predictions by which they were chosen."""
-        request, batch, found, rows = self._request, self._batch, self._found, best
-        fids, names = self.fids[best], self._names
+        request = self._request
+        batch = self._batch
+        found = self._found
+        rows = best
+        fids = self.fids[best]
+        names = self._names
         if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
             found, logits, _ = self._predict_items(batch := request.build_batch(fids))
             rows = self._order_by_score(found, logits, np.arange(len(best)))
-            fids, names = fids[rows], [names[at] for at in rows.tolist()]
-        spec, known = self._predictor.spec, None
+            fids = fids[rows]
+            names = [names[at] for at in rows.tolist()]
+        spec = self._predictor.spec
+        known = None
         if spec.is_stateful:
             columns = {name: column.take(rows) for name, column in batch.columns.items()}
             known = ServedFeatures(spec, columns, batch.dense.take(rows, 0))

@@ -116,7 +116,8 @@ def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
 
     dense: One example's numeric inputs, with NaN for the attributes.
     """
-    n, spec = len(fids), predictor.spec
+    n = len(fids)
+    spec = predictor.spec
     columns = unknown_columns(spec, n) | {spec.recommended or "": FidColumn(fids)}
     return predictor.enrich_batch(Batch(n, columns, np.tile(dense, (n, 1)), np.zeros(n, np.int64)))
 
@@ -134,13 +135,15 @@ class Factoriser:
     """Computes item and user vectors of size `dim` for retrieval. Not thread-safe."""
 
     def __init__(self, predictor: Predictor, model: Pipeline | None = None) -> None:
-        model, spec = model or Pipeline.from_model(predictor.make_model()), predictor.spec
+        model = model or Pipeline.from_model(predictor.make_model())
+        spec = predictor.spec
         if spec.value is None:
             # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
             model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
         self._model = model
         self.loss = model.loss
-        self._predictor, self._layout = predictor, spec.layout
+        self._predictor = predictor
+        self._layout = spec.layout
         self._lookups = LookupBuilder(spec.tables)
         self._lead = model.leading_zeros
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
@@ -221,11 +224,13 @@ class Factoriser:
 
     def _probe_batch(self, context: Batch) -> F32:
         """Return the logits with each step as the item's embedding: first in the context, and then without it."""
-        indexes, table = np.arange(4 * self.dim), self.item.table
+        indexes = np.arange(4 * self.dim)
+        table = self.item.table
         inputs = self._masked_inputs(
             select_rows(context, indexes * 0), item=indexes < 0, context=self._baselines == 0
         )
-        rows, lookup = inputs.rows[table], inputs.lookups[table]
+        rows = inputs.rows[table]
+        lookup = inputs.lookups[table]
         inverse = {**lookup.inverse, self.item.name: len(rows) + indexes - self._baselines}
         inputs = replace(
             inputs,
@@ -252,8 +257,10 @@ class Factoriser:
 
         The rows are an embedding for each field, zeros for each field, and the steps.
         """
-        names, has_context = self._layout.field_names, self._baselines == 0
-        order, item = np.arange(len(names)), names.index(self.item.name)
+        names = self._layout.field_names
+        has_context = self._baselines == 0
+        order = np.arange(len(names))
+        item = names.index(self.item.name)
         is_masked = np.array([name in self._own for name in names])[:, None] | ~has_context
         places = order[:, None] + len(names) * is_masked
         places[item] = 2 * len(names) + np.arange(len(has_context)) - self._baselines
@@ -266,11 +273,13 @@ class Factoriser:
         present = np.where(self._own_inputs, item[:, None], context[:, None])
         batch = replace(batch, dense=np.where(present, batch.dense, self._unknown_inputs))
         inputs, _ = self._predictor.inputs(batch, self._lookups)
-        lookups, rows = {}, {}
+        lookups = {}
+        rows = {}
         for table, lookup in inputs.lookups.items():
             inverse: dict[str, I64] = {}
             for name, places in lookup.inverse.items():
-                own, column = item if name in self._own else context, batch.columns[name]
+                own = item if name in self._own else context
+                column = batch.columns[name]
                 own = own if column.offsets is None else np.repeat(own, column.lengths)
                 inverse[name] = np.where(own, places, len(lookup.fids))
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)

@@ -47,7 +47,8 @@ class FeedValue:
         if version is not requests.version:
             items = self._model.valuable_items(self._formula.weights, self._pull)
             self._listed = requests.version, items
-        views, unseen = requests.feed.views, np.empty_like(items)
+        views = requests.feed.views
+        unseen = np.empty_like(items)
         write_first_unseen(as_uint32(views), views.shape[1], items, unseen)
         return unseen[unseen >= 0][: max(_VALUABLE, 2 * k)]
 

@@ -129,7 +129,8 @@ def availability_filters(settings: RecommendSettings, spec: FeatureSpec) -> list
     """Return the filter that serve.recommend.available adds to every request, if any. Raises SpecError."""
     if settings.available is None:
         return []
-    feature, unset = filterable_features(spec).get(settings.available), np.empty(0)
+    feature = filterable_features(spec).get(settings.available)
+    unset = np.empty(0)
     if feature is None:
         raise SpecError(
             f"the model would recommend unavailable items, because it lacks {settings.available}, which the "

@@ -66,12 +66,11 @@ class TrainingRecommender:
         *,
         is_strict: bool = False,
     ) -> None:
-        self._spec, self._weights = spec, _PulledWeights()
+        self._spec = spec
+        self._weights = _PulledWeights()
         self.shortlist = shortlist_size(settings, spec)
-        self._available, self._user_items = (
-            availability_filters(settings, spec),
-            UserItemLog.from_spec(spec),
-        )
+        self._available = availability_filters(settings, spec)
+        self._user_items = UserItemLog.from_spec(spec)
         replica = build_replica(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = build_factoriser(self._predictor, is_strict=is_strict)
@@ -102,19 +101,19 @@ class TrainingRecommender:
             self._varying |= self._varying_features(batch, slates)
         contexts = self._strip_item_and_labels(select_rows(batch, rows))
         excluded = [self._excluded_items(contexts, row) for row in range(len(rows))]
-        top, items = (
-            np.zeros((len(rows), k), np.uint64),
-            items[recommendable_mask(items, self._weights)],
-        )
+        top = np.zeros((len(rows), k), np.uint64)
+        items = items[recommendable_mask(items, self._weights)]
         if not len(items):
             return top, excluded, items
         items, factors = self._retrieval_factors(items)
         plain = self._fill_features(contexts, np.arange(len(rows) + 1))
-        users, self.reranks = self._factoriser.user_vectors(plain), True
+        users = self._factoriser.user_vectors(plain)
+        self.reranks = True
         # Begin with the longest history, because a part of forward() may be inactive for a new user.
         order = sorted(range(len(rows)), key=lambda row: -len(excluded[row]))
         for row in order:
-            had, products = excluded[row], factors[:, 0] + factors[:, 1:] @ users[row]
+            had = excluded[row]
+            products = factors[:, 0] + factors[:, 1:] @ users[row]
             size = max(self.shortlist, 2 * k) if self.reranks else k
             listed = _top_k_indices(products, size + len(had))
             listed = listed[~np.isin(items[listed], had)]
@@ -137,7 +136,8 @@ class TrainingRecommender:
 
     def _retrieval_factors(self, items: U64) -> tuple[U64, F32]:
         """Return the items that are not withdrawn, and their retrieval factors."""
-        factors, masks = [], []
+        factors = []
+        masks = []
         for at in range(0, len(items), _CHUNK):
             found = self._factoriser.item_factors(items[at : at + _CHUNK])
             every = np.ones(len(found.factors), np.bool_)
@@ -168,7 +168,9 @@ class TrainingRecommender:
 
     def _strip_item_and_labels(self, batch: Batch) -> Batch:
         """Return the examples as requests: without labels, and without anything that describes their items."""
-        spec, columns, dense = self._spec, dict(batch.columns), batch.dense.copy()
+        spec = self._spec
+        columns = dict(batch.columns)
+        dense = batch.dense.copy()
         unknown = {self.item, *self._attributes, *self._varying}
         for field in spec.layout.fields:
             if field.name in unknown and columns[field.name].offsets is not None:

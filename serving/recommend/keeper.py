@@ -78,7 +78,8 @@ class CatalogKeeper:
         self, predictor: Predictor, exact_up_to: int | None, items: DescribesItems | None = None
     ) -> None:
         """Create the keeper. By default, the model's factors describe the items."""
-        self.replica, self._weights = predictor.replica, predictor.weights
+        self.replica = predictor.replica
+        self._weights = predictor.weights
         self._factoriser = items or build_factoriser(predictor)
         self._has_towers = isinstance(self._factoriser, TowerFactoriser)
         self.is_drifting = False
@@ -108,7 +109,8 @@ class CatalogKeeper:
 
         sweep_share: The share of all items to refresh until the next scan, but at least a chunk. None is no limit.
         """
-        item, catalog = self._factoriser.item, self.catalog
+        item = self._factoriser.item
+        catalog = self.catalog
         tables = (*filter_name_tables(self.replica.store_factories), item.table)
         readers = [reader for name in tables for reader in self.replica.row_readers(name)]
         self._watched = {
@@ -119,7 +121,8 @@ class CatalogKeeper:
         # An item's attributes may come from another shard than its embedding, and so arrive later.
         self._rechecked = written[: _CHUNK if self.replica.shard_count > 1 else 0].copy()
         fids = np.delete(fids, np.flatnonzero(fids[1:] == fids[:-1]))
-        places, size = catalog.indices_of(fids), len(catalog.items.fids)
+        places = catalog.indices_of(fids)
+        size = len(catalog.items.fids)
         if len(self._is_queued) < size:
             self._is_queued = np.append(self._is_queued, np.zeros(size, np.bool_))
         # Newest first, because everything counts as changed after a base snapshot.
@@ -154,7 +157,8 @@ class CatalogKeeper:
 
     def searchable_items(self, only: I64 | None = None) -> CatalogItems:
         """Return the catalog without the withdrawn items, and with `only`, without all but these identities."""
-        withdrawals, version = self._withdrawals.current, self.catalog.membership_version
+        withdrawals = self._withdrawals.current
+        version = self.catalog.membership_version
         items = self.catalog.items
         if len(withdrawals.keys):
             cached, mask, restocked = self._searchable
@@ -169,7 +173,8 @@ class CatalogKeeper:
         return items._replace(is_there=items.is_there & self._mask_of(only, len(items.fids)))
 
     def _mask_of(self, identities: I64, size: int) -> Bool:
-        item, mask = self._factoriser.item, np.zeros(size, np.bool_)
+        item = self._factoriser.item
+        mask = np.zeros(size, np.bool_)
         fids = identities.astype(np.uint64) | slot_prefix(item.name, item.slot)
         places = self.catalog.indices_of(fids)
         mask[places[(places >= 0) & (places < size)]] = True
@@ -238,7 +243,8 @@ class CatalogKeeper:
 
     def rebuild_index_step(self) -> bool:
         """Do one step of rebuilding the IVF index in the background. Return False if no rebuild is due."""
-        items, groups = self.catalog.items, self.groups
+        items = self.catalog.items
+        groups = self.groups
         if (
             self._exact_up_to is None
             or len(self.catalog) <= self._exact_up_to
@@ -251,12 +257,14 @@ class CatalogKeeper:
             if groups is not None and size < 2 * groups.began_with and self._moves < _MOVES * size:
                 return False
             try:
-                self._next_index, self._moves = IvfIndex(items), 0
+                self._next_index = IvfIndex(items)
+                self._moves = 0
             except MissingExtraError as error:
                 logger.warning("using exact search over all %d items: %s", size, error)
                 self._exact_up_to = None
         elif self._next_index.extend(items, 16 * _CHUNK):
-            self.groups, self._next_index = self._next_index, None
+            self.groups = self._next_index
+            self._next_index = None
         return True
 
     def _refresh_items(self, fids: U64) -> None:

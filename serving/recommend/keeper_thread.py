@@ -30,10 +30,12 @@ class KeeperThread:
     """Runs a catalog keeper from start() until it is closed or freed. Thread-safe."""
 
     def __init__(self, keeper: CatalogKeeper, clock: Clock) -> None:
-        self.keeper, self._clock = keeper, clock
+        self.keeper = keeper
+        self._clock = clock
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self.loaded, self._closed = threading.Event(), threading.Event()
+        self.loaded = threading.Event()
+        self._closed = threading.Event()
         weakref.finalize(self, self._closed.set)
 
     def start(self) -> None:
@@ -82,7 +84,8 @@ def _run_keeper(
             now_s = clock.monotonic_s()
             if version is not scanned_version or now_s >= scanned_s + _SCAN_S:
                 keeper.scan_changes(sweep_share=(now_s - scanned_s) / _PASS_S)
-                scanned_version, scanned_s = version, now_s
+                scanned_version = version
+                scanned_s = now_s
             is_behind = repeat_until_done(keeper.catch_up, _CATCH_UP_S)
             if keeper.has_all_items:
                 loaded.set()

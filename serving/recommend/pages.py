@@ -31,7 +31,8 @@ def decode_page_token(token: str, most: int) -> I64:
         decoded = base64.urlsafe_b64decode(token)
     except ValueError:
         decoded = b""
-    check, body = decoded[:_CHECK_BYTES], decoded[_CHECK_BYTES:]
+    check = decoded[:_CHECK_BYTES]
+    body = decoded[_CHECK_BYTES:]
     if len(body) % _ITEM_BYTES or check != xxh32_digest(body)[:_CHECK_BYTES]:
         raise BadRequestError(
             "page is not a page token; send the next_page of the previous response unchanged"

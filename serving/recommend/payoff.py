@@ -85,7 +85,8 @@ class ExplorationPayoff:
         return payoff
 
     def _estimate(self, requests: Requests) -> Payoff:
-        feed, exposure = requests.feed, self._retrieval.exposure
+        feed = requests.feed
+        exposure = self._retrieval.exposure
         assert feed is not None  # noqa: S101  # the caller has a feed
         assert exposure is not None  # noqa: S101
         promising = feed.promising

@@ -67,7 +67,8 @@ class Recommender:
     ) -> None:
         """Create a recommender. `most` limits k, the lists of a request, and the candidates of a shortlist."""
         self._spec = spec = predictor.spec
-        self._max_items, self._random_share = most, random_share
+        self._max_items = most
+        self._random_share = random_share
         self._withdrawals = predictor.withdrawals
         self.items = ServedItems(predictor, settings)
         [self._item] = (
@@ -200,12 +201,15 @@ def _build_top_items(
     """Return the selected items, with their propensities and what their impressions log."""
     best, slate, trials = selected
     top = shortlist.build_response(best)
-    prediction, reasons, logged = top.prediction, top.reasons, top.logged
+    prediction = top.prediction
+    reasons = top.reasons
+    logged = top.logged
     if search.slate is not None:
         prediction = replace(prediction, request_id=search.slate.request_id, slate=slate)
     if slate is not None and shortlist.outcomes is not None:
         outcomes = shortlist.outcomes.take(best)
-        ranked, now_s = len(best) - trials, search.context.event_ts_us / 1e6
+        ranked = len(best) - trials
+        now_s = search.context.event_ts_us / 1e6
         pairs = zip(outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True)
         reasons = reasons[:ranked] + ["new"] * trials
         logged = {

@@ -96,7 +96,8 @@ class AttributeCaps:
     def filters_for_full_caps(self, best: I64) -> list[AttributeFilter]:
         """Return filters against the values of which the selected candidates have as many as they may."""
         keep_within_caps(self._places, left := self._limits.copy(), best.copy())
-        unset, filters = np.empty(0), []
+        unset = np.empty(0)
+        filters = []
         for number, name in enumerate(self._names):
             if len(full := self._values[(left == 0) & (self._values >> IDENTITY_BITS == number)]):
                 none_of = np.sort(full & IDENTITY_MASK).astype(np.float64)
@@ -111,10 +112,12 @@ def select_items(
     shortlist: Shortlist, search: Search, caps: AttributeCaps, trial_share: float | None
 ) -> SelectedItems:
     """Return up to k of the allowed candidates. Raises BadRequestError if the policy does not suit the model."""
-    allowed, wanted = shortlist.allowed, search.slate
+    allowed = shortlist.allowed
+    wanted = search.slate
     if wanted is None or not len(allowed):
         return SelectedItems(caps.within_caps(allowed)[: search.k])
-    scores, deviations = shortlist.scores, search.policy_deviations(shortlist)
+    scores = shortlist.scores
+    deviations = search.policy_deviations(shortlist)
     if trial_share is None:
         trial_share = _TRIAL_SHARE * (search.payoff.trial_factor if search.payoff else 1)
     if search.caps:
@@ -134,7 +137,8 @@ def select_items(
         best = allowed[slate.candidates]
         chosen = slate.scores, slate.propensities, slate.greedy, slate.greedy_scores
         return SelectedItems(best, Slate(np.arange(len(best)), *chosen, slate.is_random))
-    best, drawn = np.concatenate([allowed[slate.candidates], trials]), scores[trials]
+    best = np.concatenate([allowed[slate.candidates], trials])
+    drawn = scores[trials]
     drawn = 0.5 + 0.5 * np.tanh(0.5 * drawn) if shortlist.are_logits else drawn
     slate = Slate(
         candidates=np.arange(len(best)),
@@ -153,7 +157,8 @@ def _draw_exploration_items(
     """Draw the items on trial in proportion to their odds of a click, and return them with their propensities."""
     if shortlist.on_trial is None:
         return _NONE, []
-    waiting, key = caps.within_caps(allowed[shortlist.on_trial[allowed]]), search.seed.tobytes()
+    waiting = caps.within_caps(allowed[shortlist.on_trial[allowed]])
+    key = search.seed.tobytes()
     # A fraction of a position goes to a trial in that fraction of the requests.
     places = min(share * search.k, _MOST_CHANCE * len(waiting))
     count = min(int(places + xxh3_64_intdigest(key) / 2**64), search.k)
@@ -161,7 +166,8 @@ def _draw_exploration_items(
         return _NONE, []
     logits = shortlist.scores[waiting].astype(np.float64) * shortlist.are_logits
     odds: F64 = np.exp(np.maximum(logits - logits.max(), -20))
-    drawn, chances = [], []
+    drawn = []
+    chances = []
     for number in range(1, 1 + count):
         sums = odds.cumsum()
         at = int(

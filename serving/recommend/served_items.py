@@ -61,7 +61,8 @@ class ServedItems:
 
     def __init__(self, predictor: Predictor, settings: RecommendSettings) -> None:
         """Raises SpecError if the model lacks the attribute `settings.available`."""
-        self._predictor, self._spec = predictor, predictor.spec
+        self._predictor = predictor
+        self._spec = predictor.spec
         features = filterable_features(self._spec)
         self.availability_filters = [
             stock._replace(overrule=partial(available_mask, predictor, features[stock.feature]))
@@ -81,7 +82,9 @@ class ServedItems:
 
     def describe(self, names: Sequence[str]) -> list[pb.Item]:
         """Return the state and the attributes of one or more items. Raises NotReadyError."""
-        predictor, spec, item = self._predictor, self._spec, self._item
+        predictor = self._predictor
+        spec = self._spec
+        item = self._item
         fids = filter_values(item, names, spec).astype(np.uint64) | slot_prefix(
             item.name, item.slot
         )

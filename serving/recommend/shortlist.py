@@ -55,7 +55,8 @@ class Search:
 
     def policy_deviations(self, shortlist: Shortlist) -> F64 | None:
         """Return the deviations by which the policy chooses. The payoff scales only those of the default policy."""
-        deviations, outcomes = shortlist.deviations, shortlist.outcomes
+        deviations = shortlist.deviations
+        outcomes = shortlist.outcomes
         if self.payoff is None or deviations is None or outcomes is None:
             return deviations
         if self.request.HasField("explore"):

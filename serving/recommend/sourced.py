@@ -91,7 +91,8 @@ class SourcedRetriever(Retriever):
         clock: Clock,
     ) -> None:
         """Create the retriever, which uses `model` exclusively."""
-        self._predictor, self._clock = predictor, clock
+        self._predictor = predictor
+        self._clock = clock
         self._retrieval = model.retrieval
         self._value: FeedValue | None = None
         if model.retrieval.labels is not None:
@@ -105,7 +106,8 @@ class SourcedRetriever(Retriever):
         self.logs_features = self._scorer is not None
         self._is_catalog_only = model.options.catalog_only
         features = {feature.name: feature for feature in predictor.spec.fid_features}
-        self._user, self._item = features[model.options.user], features[model.options.item]
+        self._user = features[model.options.user]
+        self._item = features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._reader = ContextReader(predictor)
         self._lock = threading.Lock()
@@ -139,7 +141,8 @@ class SourcedRetriever(Retriever):
         """Do nothing, because only a scan needs the catalog."""
 
     def warm_up(self) -> None:
-        retrieval, pull = self._retrieval, self._predictor.pull
+        retrieval = self._retrieval
+        pull = self._predictor.pull
         with self._lock:
             requests = self._build_requests(
                 np.zeros(0, np.uint64), self._names_to_item_ids(["0"]), 0.0, None
@@ -161,9 +164,12 @@ class SourcedRetriever(Retriever):
         warm_up_catalog(self._filtered, self._predictor.spec)
 
     def shortlists(self, search: Search) -> Iterator[Shortlist]:
-        request, context, retrieval = search.request, search.context, self._retrieval
+        request = search.request
+        context = search.context
+        retrieval = self._retrieval
         weights = self._predictor.weights.read({})
-        now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
+        now_us = context.event_ts_us
+        newest_us = weights.version.newest_event_ts_us
         if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
             now_us = newest_us
         batch = self._reader.enrich(context, self._reader.extract(context))
@@ -221,8 +227,11 @@ class SourcedRetriever(Retriever):
         self, requests: Requests, users: U64, search: Search, excluded: I64
     ) -> Iterator[tuple[RetrievedCandidates, U64, Bool]]:
         """Yield ever more candidates, with their feature IDs and a mask of those that pass the filters and are not hidden."""
-        pull, extra, scanned = self._predictor.pull, _NO_ITEMS, 0
-        near, include_had = extra, search.request.include_had
+        pull = self._predictor.pull
+        extra = _NO_ITEMS
+        scanned = 0
+        near = extra
+        include_had = search.request.include_had
         if search.only is not None:
             near = search.only
         elif self._filtered.dim:
@@ -275,7 +284,8 @@ class SourcedRetriever(Retriever):
 
     def _read_guest_items(self, guests: U64) -> I64:
         """Return the items that guests have had, if the model lists them."""
-        state, pull = self._retrieval.state, self._predictor.pull
+        state = self._retrieval.state
+        pull = self._predictor.pull
         if state.guest_slot is None or not len(guests):
             return np.empty(0, np.int64)
         return guest_items(state, guests, pull({USERS: guests})[USERS], pull)[1]
@@ -326,8 +336,12 @@ class _SourcedShortlist(Shortlist):
     def __init__(
         self, served: _RequestContext, found: RetrievedCandidates, fids: U64, passing: Bool
     ) -> None:
-        self._retriever, self._found, self._retrieval = served, found, served.retrieval
-        retrieval, listed, dense = served.retrieval, found.listed, served.weights.dense
+        self._retriever = served
+        self._found = found
+        self._retrieval = served.retrieval
+        retrieval = served.retrieval
+        listed = found.listed
+        dense = served.weights.dense
         self.fids = fids
         self.scores = retrieval.ranker.scores(dense[RANKER], found.x)
         self._inputs: F32 | None = None
@@ -355,7 +369,8 @@ class _SourcedShortlist(Shortlist):
             )
 
     def rescore(self, search: Search) -> None:
-        served, clicks = self._retriever, self._retrieval.clicks
+        served = self._retriever
+        clicks = self._retrieval.clicks
         if served.scorer is None or clicks is None or self._inputs is None or not len(self.allowed):
             return
         bounds = self.scores + np.asarray(search.policy_deviations(self))
@@ -378,7 +393,8 @@ class _SourcedShortlist(Shortlist):
         return batch, logits
 
     def attributes(self) -> Mapping[str, F64]:
-        served, listed = self._retriever, self._found.listed
+        served = self._retriever
+        listed = self._found.listed
         return served.filtered.attributes(served.capped, self.fids, listed.values, listed.places)
 
     def confirm_selection(self, best: I64) -> bool:
@@ -395,10 +411,8 @@ class _SourcedShortlist(Shortlist):
                 np.flatnonzero(self._item_names(self.fids[self.allowed])[1])
             ]
             return False
-        of_causes, is_similar = (
-            dict(zip(distinct, names[len(best) :], strict=True)),
-            self._retriever.is_similar,
-        )
+        of_causes = dict(zip(distinct, names[len(best) :], strict=True))
+        is_similar = self._retriever.is_similar
         self._chosen, self._sources = names[: len(best)], [source.name for source in sources]
         self._reasons = [
             ("similar to {}" if is_similar and source.relates_items else source.reason).format(
@@ -409,12 +423,14 @@ class _SourcedShortlist(Shortlist):
         return True
 
     def build_response(self, best: I64) -> TopItems:
-        served, clicks = self._retriever, self._retrieval.clicks
+        served = self._retriever
+        clicks = self._retrieval.clicks
         logged: dict[str, Any] = {}
         heads: dict[str, F32] = {}
         values = batch = None
         if clicks is None or self._inputs is None or self.deviations is None:
-            probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
+            probabilities = softmax(self.scores, self._found.listed.offsets)[best]
+            deviations = None
         else:
             inputs = clicks.with_positions(self._inputs.take(best, axis=0), np.arange(len(best)))
             if served.scorer is not None and len(best):
@@ -445,7 +461,8 @@ class _SourcedShortlist(Shortlist):
         By default, likeness is a source's support over the root of the popularity, as in a cosine similarity.
         """
         supports = self._found.supports
-        total, root = np.zeros(len(self.scores)), np.sqrt(supports[0].strength)
+        total = np.zeros(len(self.scores))
+        root = np.sqrt(supports[0].strength)
         for source, support in zip(self._retrieval.sources, supports, strict=True):
             if source.relates_items:
                 own = support.strength / root if support.likeness is None else support.likeness
@@ -454,7 +471,8 @@ class _SourcedShortlist(Shortlist):
 
     def _strongest_sources(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
         """Return the source that supports each item most, and the identity of the item that led to it, or 0."""
-        sources, supports = self._retrieval.sources, self._found.supports
+        sources = self._retrieval.sources
+        supports = self._found.supports
         strengths = np.array([support.strength for support in supports]).take(best, axis=1)
         if self._retriever.is_similar:
             strengths[[source.relates_items for source in sources]] *= 1e9

@@ -53,7 +53,8 @@ class FilteredItems:
     ) -> None:
         self._vectors = vectors
         self.dim = 0 if vectors is None else sum(attribute.size for attribute in vectors.attributes)
-        self._predictor, spec = predictor, predictor.spec
+        self._predictor = predictor
+        spec = predictor.spec
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
         self._reader = reader
         self._names = filterable_features(spec).keys()
@@ -107,7 +108,8 @@ class FilteredItems:
         self, names: Collection[str], fids: U64, stored: AttributeValues, places: I64
     ) -> dict[str, F64]:
         """Return some attributes as factors.extract_item_attributes() does. `places` has the items' indices in `stored`."""
-        attributes, categorical = {}, self._reader.attributes
+        attributes = {}
+        categorical = self._reader.attributes
         for at, attribute in enumerate(categorical):
             if attribute.name in names:
                 offsets = stored.offsets[at * (len(stored.offsets) - 1) // len(categorical) :]

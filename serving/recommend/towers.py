@@ -45,7 +45,9 @@ class TowerFactoriser(Factoriser):
 
     def __init__(self, predictor: Predictor, model: Pipeline, query: Tower, item: Tower) -> None:
         super().__init__(predictor, model)
-        self._query_tower, self._item_tower, self.dim = query, item, item.size
+        self._query_tower = query
+        self._item_tower = item
+        self.dim = item.size
         self._stranger = unknown_columns(predictor.spec, 1)
 
     def user_vectors(self, contexts: Batch) -> F32:

@@ -55,7 +55,8 @@ class Changeover:
             self.receiver.close(timeout_s=0.0)
 
     def _load_with_retries(self) -> None:
-        delays, failures = _FROM_STORE if self.receiver is None else _FROM_LEADERS, 0
+        delays = _FROM_STORE if self.receiver is None else _FROM_LEADERS
+        failures = 0
         while not self._cancelled.is_set():
             try:
                 for shards in self._load():
@@ -73,7 +74,8 @@ class Changeover:
     def _record_failure(self, error: Exception) -> None:
         if self._cancelled.is_set():
             return
-        is_first, self.fault = self.fault is None, f"{type(error).__name__}: {error}"
+        is_first = self.fault is None
+        self.fault = f"{type(error).__name__}: {error}"
         what = "the held checkpoint"
         if self.receiver is not None:
             what = f"{self.receiver.routing_table.shard_count} shard(s)"

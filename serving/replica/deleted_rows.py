@@ -76,7 +76,8 @@ class DeletedRows:
             return ids
         if any(ids_read_as_numbers(spec)):
             return None
-        given, size = ids.columns(ids.order.tolist(), repeat=True), ids.size
+        given = ids.columns(ids.order.tolist(), repeat=True)
+        size = ids.size
         batch = Batch(size, given, np.empty((size, 0), np.float32), np.zeros(size, np.int64))
         by_name = self.replace_in_batch(batch, spec).columns
         columns = [by_name[spec.layout.field_names[at]] for at in ids.order]

@@ -60,7 +60,8 @@ class LayerVersions:
 
     def receive(self, block: Block, shards: ShardSet) -> ShardSet:
         """Record a model update that was just applied to `shards`, and return them with the layers to serve."""
-        shard, known = shards.shards[block.shard], self._received.get(block.shard)
+        shard = shards.shards[block.shard]
+        known = self._received.get(block.shard)
         assert shard is not None  # noqa: S101  # the update has loaded it
         has_new_leader = known is not None and known.version.generation != block.generation
         if known and block.lacks_layers:

@@ -76,7 +76,8 @@ class LeaderReplication:
     @property
     def fault(self) -> str | None:
         """The current error in fetching model updates, or None."""
-        change, receiver = self._changeover, self._receiver
+        change = self._changeover
+        receiver = self._receiver
         if change is not None:
             return change.fault  # the old leaders may serve other shards by now
         return None if receiver is None else next(iter(receiver.status().faults.values()), None)
@@ -115,7 +116,9 @@ class LeaderReplication:
         """Stop replication permanently. The replica remains readable."""
         with self._lock:
             self._stopped = True
-            change, receiver, follower = self._changeover, self._receiver, self.follower
+            change = self._changeover
+            receiver = self._receiver
+            follower = self.follower
             self._changeover = None
         if change is not None:
             change.cancel()
@@ -126,7 +129,8 @@ class LeaderReplication:
 
     def _pin_checkpoint(self, checkpoint: Cursor | None) -> None:
         """Load and serve a checkpoint with its own shard count, whatever the leaders have. None ends that."""
-        self._held_at, self._replica.held_at = checkpoint, None
+        self._held_at = checkpoint
+        self._replica.held_at = None
         self._cancel_changeover()
         if checkpoint is not None and self._checkpoints is not None:
             bases = partial(self._checkpoints.snapshots_at, checkpoint)
@@ -201,7 +205,8 @@ class LeaderReplication:
         with self._lock:
             if self._stopped or self._changeover is not change:
                 return
-            receiver, follower = self._receiver, self.follower
+            receiver = self._receiver
+            follower = self.follower
             if receiver is not None:
                 receiver.close()  # 1
             self._receiver = None
@@ -214,7 +219,8 @@ class LeaderReplication:
             self.follower = None
             if not all(shards.shards):
                 return
-            self._receiver, self._changeover = change.receiver, None
+            self._receiver = change.receiver
+            self._changeover = None
             self._replica.held_at = self._held_at
             if change.receiver is not None:
                 self.follower = self._create_follower(change.receiver)  # 3

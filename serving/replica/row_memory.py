@@ -71,7 +71,8 @@ class RowMemory:
     """
 
     def __init__(self, whole: U8, areas: _RegionSizes, fd: int | None) -> None:
-        self.number, self.capacity_rows = next(_numbers), areas.capacity_rows
+        self.number = next(_numbers)
+        self.capacity_rows = areas.capacity_rows
         rows_at = areas.header + areas.index
         rows = whole[rows_at : rows_at + areas.rows]
         self.fd = fd

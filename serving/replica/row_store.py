@@ -172,7 +172,8 @@ class RowReader:
 
     def _used_views(self) -> list[U64 | U32]:
         """Return views of the index buffer and the rows that are in use."""
-        header, entries = self._arrays.header, self._arrays.entries
+        header = self._arrays.header
+        entries = self._arrays.entries
         word = int(header[layout.INDEX])
         begin = (word >> layout.LINES_BITS & 1) * (entries.size // 2)
         return [
@@ -206,7 +207,8 @@ class RowChanges:
     """Detects the changed rows of one feature by comparing the table index with a copy. Not thread-safe."""
 
     def __init__(self, reader: RowReader, slot: int) -> None:
-        self._reader, self._slot = reader, slot
+        self._reader = reader
+        self._slot = slot
         self._form = reader.table.row_format
         self._seen: U64 = np.empty(0, np.uint64)
         # The index word and the write count at the last two scans.
@@ -214,7 +216,8 @@ class RowChanges:
 
     def take_changed_fids(self) -> U64:
         """Return the feature IDs written since the last call. The first call or an index rebuild yields all."""
-        arrays, form = self._reader.memory.arrays, self._form
+        arrays = self._reader.memory.arrays
+        form = self._form
         word = int(arrays.header[layout.INDEX])
         now = word, self._reader.write_count
         # Require two equal scans, because a write is counted before it becomes visible.
@@ -242,9 +245,11 @@ class TableStore(RowReader):
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
         """Insert or update rows. Raises TableFullError if the table is at capacity."""
-        table, header = self.table, self._arrays.header
+        table = self.table
+        header = self._arrays.header
         encoded = as_kernel_input(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
-        fids, done = as_fids(fids), 0
+        fids = as_fids(fids)
+        done = 0
         while True:
             most = max_index_entries(int(header[layout.INDEX]) & layout.LINES_MASK)
             done = int(
@@ -282,7 +287,8 @@ class TableStore(RowReader):
 
     def _grow_index(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
-        old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.memory.capacity_rows)
+        old = int(self._arrays.header[layout.INDEX])
+        rows = min(rows, self.memory.capacity_rows)
         writing.rebuild_index(
             self._arrays, self._form, index_lines_for_rows(int(rows * (1 + spare)))
         )

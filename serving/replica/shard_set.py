@@ -112,9 +112,11 @@ class ShardSet:
         current = self.shards[block.shard]
         dense: dict[str, F32]
         if block.base or current is None:
-            tables, dense = ShardTables(self.stores), {}
+            tables = ShardTables(self.stores)
+            dense = {}
         elif isinstance(current.tables, ShardTables):
-            tables, dense = current.tables, dict(current.dense)
+            tables = current.tables
+            dense = dict(current.dense)
         else:
             raise TypeError(
                 "cannot apply a model update: the embedding tables are read-only in this process"

@@ -64,7 +64,8 @@ class StoreReplication:
 
         If the shard count has changed, the new set replaces the old one shard by shard.
         """
-        replica, (publishing, checkpoint) = self._replica, self._desired_state
+        replica = self._replica
+        (publishing, checkpoint) = self._desired_state
         replica.is_held = not publishing
         if not publishing:
             if checkpoint is not None and checkpoint != replica.held_at:
@@ -100,7 +101,8 @@ class StoreReplication:
                 self.fault = str(error) if isinstance(error, PsError) else repr(error)
                 self._stopped.wait(_DELAYS.delay_after(failures))
             else:
-                failures, self.fault = 0, None
+                failures = 0
+                self.fault = None
                 self._stopped.wait(self._poll_s)
 
 

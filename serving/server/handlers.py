@@ -175,7 +175,8 @@ class ModelHandlers:
         self._response_counter = (
             self._metrics.answers.labels(self.name) if len(models) > 1 else None
         )
-        logged, others = self._logged_feature_names(), []
+        logged = self._logged_feature_names()
+        others = []
         for model in models:
             if not (names := model._logged_feature_names()) <= logged:  # noqa: SLF001
                 logged |= names
@@ -208,7 +209,8 @@ class ModelHandlers:
             query = query.to_query()
         if not isinstance(query, WireRequest):
             return predictor.build_batch(ensure_fields(query, predictor.fields))
-        own, time_us = self.decode(query.body), query.event_ts_us or 0
+        own = self.decode(query.body)
+        time_us = query.event_ts_us or 0
         if self._fast_path is not None and isinstance(own, WireRequest):
             features = self._fast_path.extract_features(own, time_us)
             if features is not None:
@@ -306,7 +308,8 @@ class ModelHandlers:
         self._acquire_compute_lock(request.model, caller, self.compute_lock)
         try:
             is_set = isinstance(request, WireRequest) or request.HasField("explore")
-            named, wanted = request.explore if is_set else None, None
+            named = request.explore if is_set else None
+            wanted = None
             if request.places or named is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
                 request_id = request_id or self._new_id()
@@ -454,7 +457,8 @@ class ModelHandlers:
         self, method: str, work: Callable[[*_Given], _Response], *given: *_Given
     ) -> _Response:
         """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
-        began, code = self._clock.monotonic_s(), "OK"
+        began = self._clock.monotonic_s()
+        code = "OK"
         try:
             return work(*given)
         except Exception as error:

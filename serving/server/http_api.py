@@ -139,7 +139,8 @@ def _to_recommend_proto(
     requested: plain.RecommendRequest | plain.SimilarRequest,
 ) -> pb.RecommendRequest:
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
-    context, where = as_mapping(requested.context), as_mapping(requested.where)
+    context = as_mapping(requested.context)
+    where = as_mapping(requested.where)
     max_per = as_mapping(requested.max_per)
     check_column_count(len(context) + len(where) + len(max_per))
     given = context, requested.k, None, requested.exclude

@@ -129,7 +129,8 @@ class ImpressionLog:
         self._clock = clock or SystemClock()
         # A process that was paused has not yet read the receipts that arrived during the pause.
         self._stopwatch = Stopwatch(self._clock)
-        self._is_failing, self._failed_s = False, float("-inf")
+        self._is_failing = False
+        self._failed_s = float("-inf")
         self._count_lock = threading.Lock()
         self._bytes = 0
         self._first_sizes: list[int] = []
@@ -238,7 +239,8 @@ class ImpressionLog:
 
     def _release_overdue_responses(self) -> None:
         with self._count_lock:
-            held, now_s = self._awaited_receipts, self._stopwatch.elapsed_s()
+            held = self._awaited_receipts
+            now_s = self._stopwatch.elapsed_s()
             excess_bytes = self._bytes - _MOST_BYTES // 2
             while held and (
                 held.is_overdue(now_s)
@@ -288,7 +290,8 @@ class ImpressionLog:
 
     def _check_slate_sizes(self, responded: Sequence[_LoggedResponse]) -> None:
         """Warn once if the sizes of the first requests contradict the model's statistics."""
-        known, sizes = responded and responded[0].prediction.known, self._first_sizes
+        known = responded and responded[0].prediction.known
+        sizes = self._first_sizes
         statistics = known.spec.statistics if known and self._settings.infers_slates else None
         if statistics is None or len(sizes) >= _CHECKED_REQUESTS:
             return
@@ -311,7 +314,8 @@ class ImpressionLog:
                 now_s = self._clock.monotonic_s()
                 if now_s >= self._failed_s + _QUIET_S:
                     _log_failure(error)
-                self._is_failing, self._failed_s = True, now_s
+                self._is_failing = True
+                self._failed_s = now_s
                 if not hasattr(error, "errno") or now_s >= until_s or self._closed.is_set():
                     lost = error.rejected if isinstance(error, PartlyWrittenError) else len(records)
                     self._metrics.observe_drop(WRITE_FAILED, lost)
@@ -343,10 +347,8 @@ def build_impressions(
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
     alike: dict[tuple[object, ...], list[_LoggedResponse]] = defaultdict(list)
     for response in responded:
-        explores, specs = (
-            response.prediction.slate is not None,
-            (id(own.spec) for own in response.known),
-        )
+        explores = response.prediction.slate is not None
+        specs = (id(own.spec) for own in response.known)
         has_values = response.prediction.values is not None
         kind = explores, has_values, response.will_report, *specs, *response.more
         query = response.query
@@ -383,7 +385,8 @@ def _impression_batch(
             order = np.lexsort((-ranking, requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
-            order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]
+            order = order[ranks < settings.top]
+            ranks = ranks[ranks < settings.top]
         of = requests[order]
     chosen: dict[str, Any] = {POSITION: ranks, PROPENSITY: np.ones(len(of))}
     if slates:
@@ -401,7 +404,8 @@ def _impression_batch(
         at[order] = np.arange(len(order))
         chosen = {name: take_rows(pa.array(values), at) for name, values in chosen.items()}
         chosen[PLANNED] = chosen[POSITION].fill_null(-1)
-        of, order = np.repeat(np.arange(len(responded)), sizes), np.arange(len(scores))
+        of = np.repeat(np.arange(len(responded)), sizes)
+        order = np.arange(len(scores))
     columns: dict[str, Any] = _request_columns(
         [response.query for response in responded], of, order, firsts
     )

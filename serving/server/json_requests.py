@@ -69,7 +69,8 @@ class PredictDecoder:
 
     def _decode_any_layout(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest]:
         requested = decode_json_body(_PREDICT, body)
-        context, candidates = as_mapping(requested.context), requested.candidates
+        context = as_mapping(requested.context)
+        candidates = requested.candidates
         # Check the size first, because building an oversized message could take seconds.
         validate_candidate_count(len(candidates), self._max_candidates)
         check_column_count(len(context) + max(map(len, candidates)))

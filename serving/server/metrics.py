@@ -146,7 +146,8 @@ class ServingMetrics:
 
     def request_counts(self) -> RequestCounts:
         self._flush_measurements()
-        calls, (known, latencies) = _collect_samples(self._requests), self._cached_latency
+        calls = _collect_samples(self._requests)
+        (known, latencies) = self._cached_latency
         if calls != known:  # the histogram is slow to read, and each heartbeat needs it
             self._cached_latency = calls, (latencies := _collect_samples(self._latency))
         logged = _collect_samples(

@@ -85,7 +85,8 @@ class ModelSet:
 
     def _change_models(self, wanted: ServedModels) -> None:
         """Apply the desired models. The slow steps run outside the lock, which heartbeats need."""
-        before, followed = self._followed, {}
+        before = self._followed
+        followed = {}
         for model in wanted.followed:
             state = before.get(model.name)
             if state is None or state.wanted.added != model.added:

@@ -99,7 +99,10 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
     """Build RequestCounts from a server's Prometheus (name, labels, value) samples."""
     by_code: dict[str, int] = {}
     upto: dict[float, int] = {}
-    total_s, unused, written, dropped = 0.0, 0, 0, Counter[str]()
+    total_s = 0.0
+    unused = 0
+    written = 0
+    dropped = Counter[str]()
     for name, labels, value in samples:
         if name == f"{UNUSED}_total":
             unused += int(value)

@@ -93,7 +93,8 @@ class ModelRouter:
         live = models.live
         request = live.decode(body)
         if not request.model:
-            chosen, assignment = live, None
+            chosen = live
+            assignment = None
             if models.split.shares:
                 key = self._split_key(request, models.split)
                 chosen = models.by_name[models.split.choose(key, body)]

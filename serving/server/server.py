@@ -106,7 +106,8 @@ class PredictServer(ModelServer):
 
     def start(self) -> None:
         """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
-        config, shares_port = self.config, self.config.shares_port
+        config = self.config
+        shares_port = self.config.shares_port
         if config.metrics_port is not None:
             self._page = serve_metrics(
                 config.metrics_host,
@@ -193,7 +194,8 @@ class PredictServer(ModelServer):
         from trilith.base.rpc.http_server import HttpServer
         from trilith.serving.server.http_api import build_http_service
 
-        config, rejected = self.config, self.metrics.observe_rejection
+        config = self.config
+        rejected = self.metrics.observe_rejection
         services = [build_http_service(self.router, config, self._server.tokens, rejected)]
         if config.beside_http is not None:
             services.append(config.beside_http(config))

@@ -32,7 +32,8 @@ class PredictService:
 
     def register(self, server: grpc.Server) -> None:
         """Add the service to a server before it starts. Predict uses custom decoding and encoding."""
-        explain, describe = pb.PredictRequest, pb.GetModelRequest
+        explain = pb.PredictRequest
+        describe = pb.GetModelRequest
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Predict": grpc.unary_unary_rpc_method_handler(self.Predict, self._router.decode),
             "Explain": grpc.unary_unary_rpc_method_handler(

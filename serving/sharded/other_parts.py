@@ -100,7 +100,8 @@ class OtherParts:
             for name, weights, missing in zip(
                 owned, response.weights, response.unknown, strict=True
             ):
-                route, into = routes[name], rows[name]
+                route = routes[name]
+                into = rows[name]
                 if len(weights) != owned[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(
                         f"the server for model part {client.part} returned rows of the wrong width for "
@@ -127,7 +128,8 @@ class OtherParts:
 
         `then` is retried if a partition fails. After `silent_tries` attempts, `notify` gets the reason.
         """
-        reported, tries = "", 0
+        reported = ""
+        tries = 0
         while not stop.is_set():
             try:
                 self.check_reachable()

@@ -35,15 +35,18 @@ class FileData:
     """A file, folder, pattern or URL. Its format is inferred, unless the job's `source` has one."""
 
     def __init__(self, path: str, keys: Keys, folder: Path) -> None:
-        path, given = url_or_path(path, Path.cwd()), keys["source"]
+        path = url_or_path(path, Path.cwd())
+        given = keys["source"]
         options = {key: given.get(key) for key in ("delimiter", "header", "columns", "encoding")}
         inferred: Keys = {}
         self._first: Any = None
         if given.get("format") in (None, *FORMATS):
             sample = sample_data(path, FormatOptions(given.get("format"), **options))
-            inferred, self._first = sample.source, sample.records
+            inferred = sample.source
+            self._first = sample.records
         self._section = {**inferred, **given, "path": path}
-        self._keys, self._folder = keys, folder
+        self._keys = keys
+        self._folder = folder
 
     def keep_order(self) -> None:
         """Train on the records in the order of the files."""

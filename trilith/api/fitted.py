@@ -65,14 +65,18 @@ class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
 
     def __init__(self, keys: Keys, job: LoadedJob, engine: Engine, given: Keys) -> None:
-        self._given, self.guesses = given, InferenceChecker(given, keys)
+        self._given = given
+        self.guesses = InferenceChecker(given, keys)
         # All records that the model has trained on, or None if its features are final.
         self._first_records: list[Keys] | None = None
-        self.keys, self.job, self.engine = keys, job, engine
+        self.keys = keys
+        self.job = job
+        self.engine = engine
         # Whether a column of choose() varied among the candidates, or else was in the context.
         self.varies: Keys = {}
         self._undecided = unassigned_bandit_columns(given, keys["features"])
-        label, reader = engine.spec.examples.label, engine.spec.examples.impressions
+        label = engine.spec.examples.label
+        reader = engine.spec.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
         self._served: ServedInputs | None = None
         if reader is not None and reader.inputs:
@@ -81,7 +85,8 @@ class Fitted:
             self._served = ServedInputs(packed_column_name(reader.inputs), len(reader.inputs))
         self._single: SingleRecords | None = None
         engine.ledger.warn = warn
-        self.single_calls, self._warned = 0, set[str]()
+        self.single_calls = 0
+        self._warned = set[str]()
         self._checked_uses: set[tuple[str, ...]] = set()
         # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
         self._unfinished: tuple[str, str, int] | None = None
@@ -125,7 +130,8 @@ class Fitted:
 
             engine = warm_start_engine(plan, init_from, SystemClock(), warn)
         fitted = cls(keys, job, engine, given)
-        fitted._first_records, fitted.varies = [], varies
+        fitted._first_records = []
+        fitted.varies = varies
         return fitted
 
     @property
@@ -176,7 +182,9 @@ class Fitted:
         if events is not None and self.label not in record:
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
             TableData([record], self._given, self.job.document.folder).check_label(events, unread)
-        fitted, records, guesses = self, self._first_records, self.guesses
+        fitted = self
+        records = self._first_records
+        guesses = self.guesses
         contradicted = guesses.contradicted_columns(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
         # A label of -1 or a string may be the first to show its column's encoding.
@@ -215,7 +223,8 @@ class Fitted:
 
     def _revise_features(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
-        fitted, folder = self, self.job.document.folder
+        fitted = self
+        folder = self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
         keys = data.keys_with_feature_kinds(self.varies)
         if is_new or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
@@ -288,7 +297,8 @@ class Fitted:
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
         engine = self.flushed_engine()
-        shard, examples = engine.shards[0], engine.ledger.examples
+        shard = engine.shards[0]
+        examples = engine.ledger.examples
         records = shard.trained.records
         try:
             with deferred_interrupts() as interrupt:
@@ -306,10 +316,13 @@ class Fitted:
 
     def _table_as_source(self, data: TableData, suffix: str) -> tuple[Source, int]:
         """Return a table as a source, with the number of passes to reach."""
-        engine, (earlier, its_suffix, its_passes) = self.engine, self._unfinished or ("", "", 0)
+        engine = self.engine
+        (earlier, its_suffix, its_passes) = self._unfinished or ("", "", 0)
         source = data.source(self.job, engine.spec, its_suffix) if earlier else None
         if source is None or source.partitions()[0] != earlier:
-            source, its_suffix, its_passes = data.source(self.job, engine.spec, suffix), suffix, 0
+            source = data.source(self.job, engine.spec, suffix)
+            its_suffix = suffix
+            its_passes = 0
         [name], length = source.partitions(), stream_offset_count(self.job, data.frame.rows)
         passes = engine.tables.restore_offsets(name, length, engine.spec.train.passes)
         self._unfinished = name, its_suffix, its_passes or passes
@@ -319,15 +332,18 @@ class Fitted:
         self, data: TableData | FileData, interrupt: Callable[[], None], *, is_first: bool
     ) -> None:
         engine = self.engine
-        spec, ledger = engine.spec, engine.ledger
+        spec = engine.spec
+        ledger = engine.ledger
         rows = data.frame.rows if isinstance(data, TableData) else None
         if rows == 0:
             if is_first:
                 raise RecordsError("the data has no rows")
             return
-        unfinished, is_resumed = self._unfinished, False
+        unfinished = self._unfinished
+        is_resumed = False
         is_few = not is_first and rows is not None and rows < FEW_ROWS
-        passes, records = spec.train.passes, engine.shards[0].trained.records
+        passes = spec.train.passes
+        records = engine.shards[0].trained.records
         uses = {"DataFrame": rows, "short DataFrame": rows and rows < FIRST_REPLAY}
         self._check_settings(*filter(uses.get, uses))
         self._first_records = None
@@ -346,7 +362,8 @@ class Fitted:
         for note in (*spec.warnings, *notes):
             self._warn_once(note)
         before, reasons = ledger.examples, ledger.quarantine.reasons
-        counted, began_us = replace(ledger.counters), engine.event_ts_us
+        counted = replace(ledger.counters)
+        began_us = engine.event_ts_us
         unchecked = ledger.metrics.unchecked
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
 

@@ -91,7 +91,9 @@ def infer_kinds(
     bounded = as_section(keys.get("pairs"), "kind").get("boundaries") or ()
     taken = {*names, *(entry.get("name") for entry in entries)}
     numbers: list[Keys] = []
-    found, notes, blanks = [], dict[str, list[str]](), set[str]()
+    found = []
+    notes = dict[str, list[str]]()
+    blanks = set[str]()
     for entry in entries:
         name = entry.get("column") or entry.get("name")
         if "kind" not in entry and name in (keys.get("computed") or ()):
@@ -116,7 +118,8 @@ def infer_kinds(
                 name, column, taken if is_free else None, target, are_texts, is_fixed
             )
             if earlier and len(entry) == 1 and (kept := _earlier_kinds(name, earlier)):
-                guesses, note = kept, ""
+                guesses = kept
+                note = ""
             guess = guesses[0]
             numbers += [number for number in guesses[1:] if number not in numbers]
             if name not in counted:
@@ -174,7 +177,8 @@ class InferenceChecker:
         stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
         stated |= {entry.get("column") for entry in keys["features"] if entry["kind"] == "numeric"}
         self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
-        self._takes_all, self._used = "features" not in given, {*_non_feature_columns(keys), *kinds}
+        self._takes_all = "features" not in given
+        self._used = {*_non_feature_columns(keys), *kinds}
         # The columns that the inference has seen, and how often it was repeated.
         self.names: set[str] = set()
         self.revisions = 0
@@ -280,7 +284,8 @@ def _infer_column_kinds(
 def _non_feature_columns(keys: Keys) -> Iterator[Any]:
     """Yield the columns that have another role than that of a feature."""
     sections = [keys.get(name) for name in ("label", "weight", "event_time")]
-    unique, explode = keys["source"].get("unique"), keys.get("explode") or {}
+    unique = keys["source"].get("unique")
+    explode = keys.get("explode") or {}
     for section in (*sections, *(keys.get("labels") or ()), as_section(unique, "column")):
         yield from ((section or {}).get(key) for key in ("column", "known_at"))
     yield from (*map(explode.get, ("positive_in", "positive_at")), keys["source"].get("order_by"))

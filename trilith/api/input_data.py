@@ -46,10 +46,8 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
         and Path(data).suffix == Path(own.get("path", "")).suffix
     )
     keys = {**keys, "source": {key: value for key, value in own.items() if is_same or key in kept}}
-    opened, job = (
-        as_input_data(data, keys, folder),
-        job_from_keys(with_in_memory_source(keys), folder, "job"),
-    )
+    opened = as_input_data(data, keys, folder)
+    job = job_from_keys(with_in_memory_source(keys), folder, "job")
     plan = opened.plan(job)
     if not isinstance(opened, TableData):
         return plan

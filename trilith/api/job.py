@@ -197,7 +197,8 @@ def _warn_about_settings(plan: Plan) -> Callable[[str], None]:
 
 def _model_factory(run: LocalRun) -> Callable[[], Model]:
     """Return a function that builds the Model of a run that has ended."""
-    job, plan = run.coordinator.job, run.coordinator.plan
+    job = run.coordinator.job
+    plan = run.coordinator.plan
     if plan.store is not None:
         return partial(load, plan.store.url)
     leaders = [

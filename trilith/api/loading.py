@@ -47,7 +47,8 @@ def load(
     engine = restore_engine(stored, SystemClock())
     if "://" not in found.store:
         engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))
-    keys, model = _keys_without_source(found.keys), Model.__new__(Model)
+    keys = _keys_without_source(found.keys)
+    model = Model.__new__(Model)
     model.__setstate__(
         {"given": keys, "folder": found.folder, "model": None, "services": found.services}
     )
@@ -57,7 +58,8 @@ def load(
 
 def model_from_state_copy(definition: Definition, copy: EngineCopy) -> Model:
     """Return a Model with the state of a job that has no store."""
-    keys, model = _keys_without_source(json.loads(definition.text)), Model.__new__(Model)
+    keys = _keys_without_source(json.loads(definition.text))
+    model = Model.__new__(Model)
     model.__setstate__({"given": keys, "folder": Path(definition.folder), "model": (keys, copy)})
     return model
 

@@ -73,7 +73,8 @@ class Loop(Client):
             self._run.start_servers()
             if given is not None:
                 given.write_in_background()
-            events_at, own = self._run.events_address, plan.serve
+            events_at = self._run.events_address
+            own = plan.serve
             super().__init__(
                 self._run.addresses,
                 None

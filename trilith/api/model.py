@@ -112,7 +112,8 @@ class Model:
         features: Sequence[Any] | Mapping[str, Any] | None = None,
         **keys: Any,
     ) -> None:
-        self._given, self._folder = build_job_keys(kind, label, time, features, keys), Path.cwd()
+        self._given = build_job_keys(kind, label, time, features, keys)
+        self._folder = Path.cwd()
         check_keys(self._given, self._folder)
         if kind is None and "kind" not in keys.get("model", ()):
             self._given = with_default_pair_counts(self._given)
@@ -137,7 +138,8 @@ class Model:
         opened = self._open_data(data, y, self._given, shuffle)
         fitted = Fitted.create_untrained(opened, self._given, self._folder, self._varies)
         fitted.train(opened, is_first=True)
-        self._fitted, self._untrained = fitted, None
+        self._fitted = fitted
+        self._untrained = None
         return self
 
     @_with_lock
@@ -225,10 +227,8 @@ class Model:
         if not isinstance(candidates, list | tuple):
             frame = Frame(candidates)
             candidates = frame.table(frame.names).to_pylist()
-        shared, records = (
-            _to_record({} if context is None else context),
-            [*map(_to_record, candidates)],
-        )
+        shared = _to_record({} if context is None else context)
+        records = [*map(_to_record, candidates)]
         if not records:
             raise RecordsError("there are no candidates to choose from; pass at least one")
         fitted = self._fitted or self._cached_untrained_model(
@@ -379,7 +379,8 @@ class Model:
         """
         self._check_label(y)
         with self._lock:
-            fitted, record = self._fitted or self._new_model([_to_record(x)]), _to_record(x)
+            fitted = self._fitted or self._new_model([_to_record(x)])
+            record = _to_record(x)
             if isinstance(y, dict):
                 record.update(y)
             elif y is not None:
@@ -494,7 +495,8 @@ class Model:
 
     @_with_lock
     def __repr__(self) -> str:
-        kind, fitted = model_kind(self._job_keys), self._fitted
+        kind = model_kind(self._job_keys)
+        fitted = self._fitted
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
         ledger = fitted.flushed_engine().ledger

@@ -42,9 +42,11 @@ class ModelReport:
         windows = self._outcome["windows"]
         clock = self._engine.spec.examples.event_time
         kind: Any
-        step, kind = 1, pa.timestamp("us", "UTC")
+        step = 1
+        kind = pa.timestamp("us", "UTC")
         if isinstance(clock, OffsetClock):
-            step, kind = clock.step_us, pa.int64()
+            step = clock.step_us
+            kind = pa.int64()
         bounds: dict[str, Any] = {
             name: pa.array([window.pop(f"{name}_us") // step for window in windows], kind)
             for name in ("begin", "end")
@@ -53,7 +55,8 @@ class ModelReport:
         return pa.table(bounds | {name: [window.get(name) for window in windows] for name in names})
 
     def page(self, settings: Keys) -> str:
-        engine, found = self._engine, self.metrics()
+        engine = self._engine
+        found = self.metrics()
         clock = engine.spec.examples.event_time
         run = Run(
             name=engine.spec.name,

@@ -21,7 +21,8 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
 
     The line is erased at the end. Nothing is shown if stderr goes to a file.
     """
-    clock, width = SystemClock(), 0
+    clock = SystemClock()
+    width = 0
     due_s = clock.monotonic_s() + _FIRST_S
     is_watched = False
     with suppress(AttributeError, ValueError):  # stderr may be None, closed, or a logger's adapter

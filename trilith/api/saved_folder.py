@@ -58,7 +58,8 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     text = render_job_file(_saved_job_keys(engine, job, source), previous, services)
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
-        stage, own = Path(temporary), _unmodified_files(folder)
+        stage = Path(temporary)
+        own = _unmodified_files(folder)
         _write_files(engine, job, stage, folder, source)
         new = _hash_files(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
         for name, found in _hash_files(folder, new.keys() - own.keys()).items():
@@ -149,7 +150,8 @@ def _foreign_file_error(path: Path) -> SpecError:
 
 
 def _saved_job_keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
-    keys, root = model_definition(job), job.document.root
+    keys = model_definition(job)
+    root = job.document.root
     keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
     keys["features"] = [

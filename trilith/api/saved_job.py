@@ -48,7 +48,8 @@ class _Dumper(yaml.SafeDumper):
 def render_job_file(keys: Keys, earlier: str, services: str) -> str:
     """Return a job file with these keys, and the other keys of an earlier file or else `services`. Raises SpecError."""
     old = _parse_sections(earlier or services)
-    others, merged = runtime_keys(old), dict(keys)
+    others = runtime_keys(old)
+    merged = dict(keys)
     if earlier and ("source" in old or "join" in old):
         source = merged.pop("source")
         if own := {key: source[key] for key in source if key not in ("format", "path")}:

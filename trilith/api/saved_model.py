@@ -64,7 +64,8 @@ def find_model(path: str, job: str | None) -> Found:
 
 def reject_custom_code(job: LoadedJob) -> None:
     """Raise SpecError if a model or its base model names Python code."""
-    names, base = imported_names(job.document.root), job.settings.base
+    names = imported_names(job.document.root)
+    base = job.settings.base
     if base is not None:
         names += imported_names(load_job(job.document.resolve_path(base.job)).document.root)
     if names:

@@ -70,7 +70,8 @@ class TableData:
 
     def __init__(self, data: Any, keys: Keys, folder: Path) -> None:
         self.frame = Frame(data)
-        self._keys, self._folder = keys, folder
+        self._keys = keys
+        self._folder = folder
         self._order: Any = None
 
     def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
@@ -167,8 +168,11 @@ class TableData:
         For example, a catalog needs no user column. If the table has a column with a similar name, the missing column
         stays required, so that the misspelling is reported.
         """
-        examples, unknown = spec.examples, {*self.frame.names} - {*names}
-        label, weight, may = examples.label, examples.weight, _optional_columns(examples)
+        examples = spec.examples
+        unknown = {*self.frame.names} - {*names}
+        label = examples.label
+        weight = examples.weight
+        may = _optional_columns(examples)
         if isinstance(label, EventWeights) and self._has_column(label.column):
             users = {label.user, label.guest or label.user}
             if label.click is not None:
@@ -203,7 +207,8 @@ class TableData:
         ]
 
     def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
-        table, time = self.frame.table(names), resolve_timestamps(job)
+        table = self.frame.table(names)
+        time = resolve_timestamps(job)
         if time is not None and self._order is None and self._has_column(time.column):
             self._order = _time_order(self._read_column(time.column), time)
         is_sorted = self._order is None or not len(self._order)
@@ -233,7 +238,8 @@ class TableData:
         return MemorySource(table, [name]).select_columns(table_to_batch(table))
 
     def _sample_column(self, name: str) -> Any:
-        table, rows = self.frame.table([name]), self.frame.rows
+        table = self.frame.table([name])
+        rows = self.frame.rows
         starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
         table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
         if name in table.column_names and pa.types.is_dictionary(table[name].type):
@@ -255,7 +261,8 @@ def with_metrics_window(
     keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int
 ) -> Keys:
     """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
-    job, train = job_from_keys(with_in_memory_source(keys), folder), keys.get("train", {})
+    job = job_from_keys(with_in_memory_source(keys), folder)
+    train = keys.get("train", {})
     time = resolve_event_time(job)
     if not isinstance(time, EventTimeSpec):
         span_s = rows * time.step_us / 1e6

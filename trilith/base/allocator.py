@@ -46,7 +46,8 @@ def _trim_thread_heap() -> None:
 
     Another thread that frees memory at the same time may trim its own heap too.
     """
-    mallopt, malloc = libc_function("mallopt"), libc_function("malloc", ctypes.c_void_p)
+    mallopt = libc_function("mallopt")
+    malloc = libc_function("malloc", ctypes.c_void_p)
     mallopt(_M_TRIM_THRESHOLD, 0)
     try:
         # glibc trims a heap when a block of at least 64 KiB is freed in it.

@@ -62,7 +62,8 @@ def serve_forks(
             try:
                 message, ends = channel.receive()
             except (AttributeError, ImportError) as error:
-                message, ends = error, []
+                message = error
+                ends = []
             if not ends:
                 channel.send(prepare(message))
                 gc.collect()

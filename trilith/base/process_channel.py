@@ -57,7 +57,8 @@ def _load_payload(file: int) -> Any:
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
     count = int.from_bytes(whole[:8], "little")
     sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
-    at, parts = 8 * (1 + count), []
+    at = 8 * (1 + count)
+    parts = []
     for size in sizes.tolist():
         at = _align_offset(at)
         parts.append(whole[at : at + size])

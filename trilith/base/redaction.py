@@ -43,7 +43,8 @@ def redact_url(url: str) -> str:
     found = _URL.fullmatch(url)
     if found is None:
         return f"{HIDDEN}@{url.rpartition('@')[2]}" if is_malformed_credential_url(url) else url
-    scheme, rest = found[1], found[2]
+    scheme = found[1]
+    rest = found[2]
     place, mark, query = rest.partition("?")
     authority = place.partition("/")[0]
     if "@" in authority or (":" in authority and "@" in rest):

@@ -210,7 +210,8 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
     """An annotation that bounds a Duration or Size, such as at_most("1h"). `least` sets the minimum."""
 
     def __init__(self, limit: str, *, least: str = "0s") -> None:
-        self._max_text, self._min_text = limit, least
+        self._max_text = limit
+        self._min_text = least
         self._max_value, self._min_value = (
             to_bytes(text) if text.endswith("B") else to_seconds(text) for text in (limit, least)
         )

@@ -160,7 +160,8 @@ def exit_with_parent() -> None:
 def boot_and_namespace_ids() -> tuple[str, str]:
     """Return the boot ID (or else the host name) and the PID namespace. Both are empty on Linux without /proc."""
     if not IS_LINUX:
-        uuid, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+        uuid = ctypes.create_string_buffer(64)
+        size = ctypes.c_size_t(64)
         if sysctl := libc_function("sysctlbyname"):
             sysctl(b"kern.bootsessionuuid", uuid, ctypes.byref(size), None, ctypes.c_size_t(0))
         return uuid.value.decode() or os.uname().nodename, sys.platform

@@ -113,7 +113,8 @@ def backtest(
         if every_s is None and result.schedule.every_s < DEFAULT_PERIODS_S[0]:
             notes.append("the log is too short for daily retraining; --every sets the period")
         found = summarize_backtest(result, notes)
-        title, table = backtest_title(plan.name, found), backtest_table(found)
+        title = backtest_title(plan.name, found)
+        table = backtest_table(found)
         recipe = explained_decisions(plan.recipe, plan.mode)
         show_recipe(make_console(), recipe)
         print_table(title, table)

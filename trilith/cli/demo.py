@@ -119,7 +119,8 @@ def _run_phases(
     from trilith.demo.run import Demo
     from trilith.demo.site import ClickModel
 
-    taste, numbers = ClickModel(), count(1)
+    taste = ClickModel()
+    numbers = count(1)
 
     def show_phase(title: str) -> None:
         reporter.notify(RoutineMessage(f"━━ {next(numbers)}. {title} ".ljust(80, "━")))

@@ -81,7 +81,8 @@ def append(
         from trilith.ingest.events_service.client import EventsClient
 
         left_out = _SkippedRecords()
-        appended, step = 0, f"appending to {formatting.shorten(stream, 40)}"
+        appended = 0
+        step = f"appending to {formatting.shorten(stream, 40)}"
         with (
             make_console(stderr=True).status(step, spinner="line") as line,
             EventsClient(target, token=access.token, tls=access.tls) as client,

@@ -280,7 +280,8 @@ def _explanation_to_json(
 ) -> dict[str, Any]:
     from trilith.cli.predict import version_json
 
-    explanation, values = found.explanation, _display_values(plan, example)
+    explanation = found.explanation
+    values = _display_values(plan, example)
     return {
         "probability": found.probability,
         "logit": explanation.logit,
@@ -307,7 +308,8 @@ def _contributions_table(
 
     from trilith.base import formatting
 
-    explanation, values = found.explanation, _display_values(plan, example)
+    explanation = found.explanation
+    values = _display_values(plan, example)
     table = Table("feature", "value", show_footer=True)
     table.columns[0].footer = "logit"
     table.columns[1].footer = f"{label or plan.examples.output_names[0]} {found.probability:.4f}"

@@ -227,7 +227,8 @@ def _connect_embedding_shards(
     from trilith.serving.sharded.version_rules import OneVersion
 
     rule = OneVersion(replica.version())
-    token, tls = ClientToken(pick_internal_token(config.tokens)), internal_client_tls(config.tls)
+    token = ClientToken(pick_internal_token(config.tokens))
+    tls = internal_client_tls(config.tls)
     return OtherParts(
         replica,
         [

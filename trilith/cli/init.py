@@ -343,7 +343,8 @@ def _print_draft(
             for key, value in shown.items()
         )
 
-    sections, reasons = draft.sections, draft.reasons
+    sections = draft.sections
+    reasons = draft.reasons
     read = "all" if draft.sample.is_complete else "a sample of"
     print_line(
         "data",

@@ -230,7 +230,8 @@ class _ServedJob:
         from trilith.cluster.admin.offline import OfflineStore
         from trilith.ps.withdrawals import WithdrawalChange
 
-        admin, store = self._config.admin, self._config.store_url
+        admin = self._config.admin
+        store = self._config.store_url
         if events is None and store is not None and self._is_stopped(store):
             change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
             OfflineStore.open(store).change_withdrawals(change(self.items.identities(items)))
@@ -243,7 +244,8 @@ class _ServedJob:
         address = admin.listen if store is None else OfflineStore.open(store).admin_address()
         if address is None:
             raise SpecError("the job is not running; start it with trilith serve")
-        token, tls = pick_internal_token(admin.tokens), internal_client_tls(admin.tls)
+        token = pick_internal_token(admin.tokens)
+        tls = internal_client_tls(admin.tls)
         with AdminClient(address, token=token, tls=tls) as coordinator:
             coordinator.withdraw(items, restore=restore)
 
@@ -264,12 +266,14 @@ class _ServedJob:
         from trilith.cluster.admin.replica_addresses import replicas_from_store
         from trilith.serving.client import PredictClient
 
-        serve, store = self._config.serve, self._config.store_url
+        serve = self._config.serve
+        store = self._config.store_url
         addresses = [address or join_host_port(serve.host, serve.port)]
         if address is None and store is not None:
             with suppress(SpecError):  # only a job on a cluster lists its replicas
                 addresses = [*dict.fromkeys([*replicas_from_store(store)(), *addresses])]
-        token, tls = pick_internal_token(serve.tokens), internal_client_tls(serve.tls)
+        token = pick_internal_token(serve.tokens)
+        tls = internal_client_tls(serve.tls)
         return PredictClient(addresses, timeout_s=_TIMEOUT_S, token=token, tls=tls)
 
     def records(self, batches: list[pa.RecordBatch], step: str) -> Iterator[list[dict[str, Any]]]:

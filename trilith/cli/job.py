@@ -79,7 +79,8 @@ def validate(
         try:
             plan = (resolve_plan if has_data else resolve_job_config)(job, store=store)
         except SourceError as error:  # describe the job before reporting this
-            plan, missing = resolve_job_config(job, store=store), error
+            plan = resolve_job_config(job, store=store)
+            missing = error
         wanted = ResumeSpec(None, tuple(reset or ()), accept_change)
         fitted = check_plan(plan, wanted, lambda line: typer.echo(line, err=True))
         check_feedback_path(job)
@@ -150,7 +151,8 @@ def _print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     def print_line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
-    train, serve = plan.train, plan.serve
+    train = plan.train
+    serve = plan.serve
     layers_s = layer_interval_s(plan.shards, serve.layer_sync_interval_s)
     layers = (
         ""
@@ -309,7 +311,8 @@ def _validation_to_json(fitted: FittedPlan[JobConfig], found: DataFacts | None) 
     from trilith.job import facts
     from trilith.job.model_recipe import explained_decisions
 
-    plan, rejection = fitted.plan, None if found is None else found.rejection
+    plan = fitted.plan
+    rejection = None if found is None else found.rejection
     return {
         "job": plan.name,
         "recipe": explained_decisions(plan.recipe, plan.mode),

@@ -63,7 +63,8 @@ def join(
         on_first_compile(lambda line: None if quiet else typer.echo(line, err=True)),
         StopOnSignal() as signals,
     ):
-        job, clock = load_job(job_file), SystemClock()
+        job = load_job(job_file)
+        clock = SystemClock()
         kafka = None if job.settings.join is None else job.settings.join.kafka
         reported_s = clock.monotonic_s()
         # A failure at the first start is not retried, because its usual cause is a wrong setting.

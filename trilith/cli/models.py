@@ -111,7 +111,8 @@ def add(
         folder=str(job.document.folder.absolute()),
         store=store,
     )
-    running, wanted = session.job_client(), _parse_share(share)
+    running = session.job_client()
+    wanted = _parse_share(share)
     change = partial(running.add_model, source, wanted, new_columns=new_columns)
     _change_models(
         session, operation_names.add_model_label(source.file, wanted), f"adding {job.name}", change
@@ -132,7 +133,8 @@ def share_(
       trilith models share candidate 20%
       trilith models share candidate 0%
     """
-    job, wanted = session.job_client(), _parse_share(share)
+    job = session.job_client()
+    wanted = _parse_share(share)
     change = partial(job.share_model, name, wanted)
     _change_models(
         session,
@@ -181,7 +183,8 @@ def promote(
       trilith promote candidate -t runs/clicks/store
       trilith promote clicks          go back
     """
-    job, max_behind_s = session.job_client(), parse_seconds(max_behind)
+    job = session.job_client()
+    max_behind_s = parse_seconds(max_behind)
     change = partial(job.promote, name, max_behind_s=max_behind_s)
     _change_models(session, operation_names.promote_label(name), f"switching to {name}", change)
 

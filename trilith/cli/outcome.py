@@ -120,10 +120,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
 def _add_retrieval_rows(table: Table, found: dict[str, Any]) -> None:
     k = found["top_k"]
     for title, name in (("HR", "hr"), ("NDCG", "retrieval_ndcg"), ("coverage", "coverage")):
-        value, margin = (
-            formatting.format_metric(found[f"{name}@{k}"]),
-            found.get(f"{name}@{k}_margin"),
-        )
+        value = formatting.format_metric(found[f"{name}@{k}"])
+        margin = found.get(f"{name}@{k}_margin")
         value += "" if margin is None else f" ± {formatting.format_metric(margin)}"
         table.add_row(f"{title}@{k} over all items", value)
         table.add_row("  recently popular", formatting.format_metric(found[f"{name}@{k}_popular"]))

@@ -108,7 +108,8 @@ def recommend(
     from trilith.serving.client import PredictClient
     from trilith.serving.exploration.policies import Explore
 
-    filters, caps = _parse_filters(where or []), _parse_caps(max_per or [])
+    filters = _parse_filters(where or [])
+    caps = _parse_caps(max_per or [])
     if similar_to and (session or guest):
         raise typer.BadParameter(
             "--similar-to does not depend on a user; remove --session and --guest"

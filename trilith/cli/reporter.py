@@ -75,7 +75,8 @@ def open_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     TRILITH_LOG=json selects JSON lines. `plain` forces log lines. `quiet` hides progress and routine
     messages. The reporter also shows when kernels are compiled.
     """
-    clock, due_s = SystemClock(), 0.0
+    clock = SystemClock()
+    due_s = 0.0
 
     def report_compiling(kernel: str) -> None:
         nonlocal due_s

@@ -72,7 +72,8 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
 
 def _warm_up_fork_server(plan: Plan) -> None:
     """Let the fork server of the serving process load the model's kernels in the background."""
-    features, tables = plan.examples.features, make_store_factories(plan.shards)
+    features = plan.examples.features
+    tables = make_store_factories(plan.shards)
     warm_up_fork_servers(
         ServingProcessSpec(
             features, plan.make_model, plan.name, plan.name, tables, plan.serve, None, None

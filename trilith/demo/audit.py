@@ -73,7 +73,8 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     items, views = np.unique(
         np.concatenate([past_items, live[Kind.VIEW][:, 1]]), return_counts=True
     )
-    slot, rows = named["item"].slot, shard.table(features.statistics.table).export()
+    slot = named["item"].slot
+    rows = shard.table(features.statistics.table).export()
     of_items = rows.fids >> np.uint64(48) == slot
     counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
     differences = Counter(dict(zip(rows.fids[of_items].tolist(), counted.tolist(), strict=True)))

@@ -65,11 +65,9 @@ def _not_measured(name: str) -> Tile:
 
 
 def _filtering_tile(summary: Mapping[str, Number]) -> Tile:
-    name, seen, admitted = (
-        "Frequency filter",
-        summary["user_ids_seen"],
-        summary["user_rows_admitted"],
-    )
+    name = "Frequency filter"
+    seen = summary["user_ids_seen"]
+    admitted = summary["user_rows_admitted"]
     if not seen or admitted is None:
         return _not_measured(name)
     return Tile(
@@ -80,11 +78,14 @@ def _filtering_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
-    name, gain = "Clicks per request", summary["final_gain_over_frozen"]
-    live, random = summary["live_clicks_per_request"], summary["random_clicks_per_request"]
+    name = "Clicks per request"
+    gain = summary["final_gain_over_frozen"]
+    live = summary["live_clicks_per_request"]
+    random = summary["random_clicks_per_request"]
     if not (live and random):
         return _not_measured(name)
-    value, note = f"{live:.2f}", f"{live / random - 1:+.0%} against random ranking."
+    value = f"{live:.2f}"
+    note = f"{live / random - 1:+.0%} against random ranking."
     examples = (summary["examples"] or 0) - (summary["history_events"] or 0)
     live_s = (summary["elapsed_s"] or 0) - (summary["frozen_at_s"] or 0)
     if gain is None or examples < _LEAST_EXAMPLES or live_s < _LEAST_LIVE_S:
@@ -94,7 +95,8 @@ def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _new_items_tile(summary: Mapping[str, Number]) -> Tile:
-    name, share = "New items", summary["new_item_click_share"]
+    name = "New items"
+    share = summary["new_item_click_share"]
     if share is None:
         return _not_measured(name)
     return Tile(
@@ -105,11 +107,9 @@ def _new_items_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _sync_tile(summary: Mapping[str, Number]) -> Tile:
-    rows, size, held = (
-        summary["live_rows_per_sync"],
-        summary["live_bytes_per_sync"],
-        summary["rows"],
-    )
+    rows = summary["live_rows_per_sync"]
+    size = summary["live_bytes_per_sync"]
+    held = summary["rows"]
     if not (rows and size and held):
         return _not_measured("Sync")
     return Tile(
@@ -120,7 +120,8 @@ def _sync_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _staleness_tile(summary: Mapping[str, Number]) -> Tile:
-    name, stale_s = "Staleness, p99", summary["steady_staleness_p99_s"]
+    name = "Staleness, p99"
+    stale_s = summary["steady_staleness_p99_s"]
     if stale_s is None:
         return _not_measured(name)
     return Tile(
@@ -132,7 +133,8 @@ def _staleness_tile(summary: Mapping[str, Number]) -> Tile:
 
 
 def _recovery_tile(summary: Mapping[str, Number]) -> Tile:
-    name, errors = "Killed shard", summary["predict_errors"]
+    name = "Killed shard"
+    errors = summary["predict_errors"]
     if summary["outage_s"] is None:
         return _not_measured(name)
     return Tile(
@@ -145,7 +147,9 @@ def _recovery_tile(summary: Mapping[str, Number]) -> Tile:
 
 def exactly_once_tile(summary: Mapping[str, Number]) -> Tile:
     """Describe whether the shard's counters match the history and the event log."""
-    name, logged, applied = "Exactly once", summary["examples_logged"], summary["examples_applied"]
+    name = "Exactly once"
+    logged = summary["examples_logged"]
+    applied = summary["examples_applied"]
     miscounted = summary["views_miscounted"]
     if logged is None or applied is None or not (logged or applied or miscounted):
         return _not_measured(name)

@@ -127,8 +127,13 @@ class Demo:
         notify: Callable[[str], None],
     ) -> None:
         """`on_phase` receives the title of each phase as it begins. See LocalRun for the other callbacks."""
-        self._history, self._taste, self._clock, self._stop = history, taste, clock, stop
-        self._on_phase, self._on_progress, self._notify = on_phase, on_progress, notify
+        self._history = history
+        self._taste = taste
+        self._clock = clock
+        self._stop = stop
+        self._on_phase = on_phase
+        self._on_progress = on_progress
+        self._notify = notify
 
     def run(
         self, plan: Plan, folder: Path, seconds: float, cluster: ClusterRun | None = None
@@ -233,7 +238,8 @@ class Demo:
         )
         self._on_phase("Kill the shard, while the replicas keep serving")
         old = max(version.generation for version in self._served())
-        killed_s, had = self._now_s(), loop.kill_shard()
+        killed_s = self._now_s()
+        had = loop.kill_shard()
         try:
             self._wait_s(down_s)
             # No checkpoint can be taken while the shard is down.
@@ -241,7 +247,8 @@ class Demo:
         finally:
             loop.restart_shard()  # even after Ctrl-C, because the job needs it to stop gracefully
         self._wait_until(lambda: loop.applied_records("live") >= had, "the shard's recovery")
-        recovered_s, shown = self._now_s(), site.shown
+        recovered_s = self._now_s()
+        shown = site.shown
         self._wait_until(lambda: loop.applied_records("live") >= shown, "the outage's examples")
         self._wait_until(lambda: all(v.generation > old for v in self._served()), "the replicas")
         reloaded_us = self._clock.now_us()

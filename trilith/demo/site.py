@@ -188,7 +188,8 @@ class Site:
             self._thread.join()
 
     def _visitor_loop(self) -> None:
-        due_s, visited_s = self._clock.monotonic_s(), self._began_s
+        due_s = self._clock.monotonic_s()
+        visited_s = self._began_s
         while not self._stop.wait(max(0.0, due_s - self._clock.monotonic_s())):
             # A slow response delays the next visitor, and missed visits are dropped.
             now_s = self._clock.monotonic_s()

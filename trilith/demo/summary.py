@@ -25,9 +25,11 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
     """
     final = seen.progress[-1] if seen.progress else RunProgress()
     totals = seen.comparison.totals()
-    model, oracle = totals.model.totals(), totals.oracle.totals()
+    model = totals.model.totals()
+    oracle = totals.oracle.totals()
     quarter = seen.comparison.last_quarter_metrics()
-    late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
+    late = quarter.model.totals()
+    late_oracle = quarter.oracle.totals()
     gap = None if late_oracle.auc is None or late.auc is None else late_oracle.auc - late.auc
     latencies = [response.latency_ms for response in seen.answers]
     errors = sum(seen.errors.values())
@@ -81,7 +83,8 @@ def _earnings_metrics(seen: DemoResult) -> dict[str, Number]:
 
 def _final_gain(seen: DemoResult) -> float | None:
     """Return the share of clicks gained over the frozen copy, once the replicas were up to date again."""
-    found, outage = seen.earnings, seen.outage
+    found = seen.earnings
+    outage = seen.outage
     if found is None or outage is None or not (late := found.at_s > outage.synced_s).any():
         return None
     return float(found.clicks["live"][late].sum() / found.clicks["frozen"][late].sum() - 1)
@@ -89,10 +92,12 @@ def _final_gain(seen: DemoResult) -> float | None:
 
 def _sync_metrics(seen: DemoResult) -> dict[str, Number]:
     totals = [SyncTotals(), *(sync.totals for sync in seen.syncs)]
-    last, metrics = totals[-1], dict[str, Number]()
+    last = totals[-1]
+    metrics = dict[str, Number]()
     for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(seen.live_syncs())])):
         count = metrics[f"{prefix}syncs"] = last.updates - first.updates
-        rows, size = last.rows - first.rows, last.size_bytes - first.size_bytes
+        rows = last.rows - first.rows
+        size = last.size_bytes - first.size_bytes
         metrics[f"{prefix}rows_per_sync"] = rows / count if count else None
         metrics[f"{prefix}bytes_per_sync"] = size / count if count else None
     return metrics

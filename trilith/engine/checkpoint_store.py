@@ -232,7 +232,9 @@ class CheckpointStore:
             self.record_failure(str(error))
             self.is_in_doubt = True
             raise
-        self._failures_in_a_row, self._error, self.is_in_doubt = 0, None, False
+        self._failures_in_a_row = 0
+        self._error = None
+        self.is_in_doubt = False
         self.newest = manifest
         self.maintenance.record(manifest)
         return manifest
@@ -305,7 +307,9 @@ class CheckpointStore:
 
     def status(self) -> StoreStatus:
         """Return the store's status without blocking."""
-        newest, stored, silence = self.newest, self.maintenance.stored, self._stall_message()
+        newest = self.newest
+        stored = self.maintenance.stored
+        silence = self._stall_message()
         return StoreStatus(
             url=self.url,
             state="failing" if self._failures_in_a_row > 1 or silence else "ok",

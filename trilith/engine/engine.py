@@ -78,7 +78,8 @@ class Engine:
             shown = state.metrics.get("spec", {}).get("shown")
             metrics = replace(spec.train.metrics, shown=shown)
             spec = replace(spec, train=replace(spec.train, metrics=metrics))
-        self.spec, self.clock = spec, clock
+        self.spec = spec
+        self.clock = clock
         self.shards = shards or [Shard(shard) for shard in spec.shards]
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(spec.examples.features, self.client)
@@ -92,7 +93,8 @@ class Engine:
         self.deletions = NO_DELETIONS
         # Compares a new model's import with some data, and returns whether that had enough records.
         self.match_import: Callable[[Plan], bool] | None = None
-        features, settings = spec.examples.features, spec.train
+        features = spec.examples.features
+        settings = spec.train
         parts = spec.parts()
         self._loop = BatchLoop(spec.make_model(), parts, self._open, settings, StageTimer(clock))
         self.learners = self._loop.learners
@@ -167,7 +169,8 @@ class Engine:
         checks_first: Read all records before training, so that unusable data leaves the model unchanged.
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
-        at, stream = self.client.positions(), self._stream
+        at = self.client.positions()
+        stream = self._stream
         source.resume(positions_in_all_passes(at, passes), self.event_ts_us)
         source.match_partitions([name for name in at if not pass_number(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
@@ -253,7 +256,8 @@ class Engine:
         from trilith.worker.metrics.progress import RunProgress
         from trilith.worker.metrics.worker_skew import WorkerSkew
 
-        ledger, spec = self.ledger, self.spec
+        ledger = self.ledger
+        spec = self.spec
         total = ledger.metrics.totals()
         names = [table.name for table in self.shards[0].spec.tables if not table.is_state_table]
         stats = (shard.table(name).stats() for shard in self.shards for name in names)
@@ -293,7 +297,8 @@ class Engine:
         self, batches: Iterable[PreparedBatch], between_batches: Callable[[], None]
     ) -> list[PreparedBatch] | None:
         """Check all batches for unusable data. Return them, or None if they hold more than _KEPT_RECORDS records."""
-        kept, records = [], 0
+        kept = []
+        records = 0
         for batch in self.ledger.validate_batches(batches):
             between_batches()
             kept.append(batch)

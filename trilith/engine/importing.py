@@ -65,7 +65,8 @@ class SpilledRows:
         self.counts = np.zeros(BUCKETS)
 
     def add(self, fids: U64, weights: F32) -> None:
-        rows, buckets = np.empty(len(fids), self._row), row_buckets(fids)
+        rows = np.empty(len(fids), self._row)
+        buckets = row_buckets(fids)
         order = np.argsort(buckets, kind="stable")
         rows["fid"], rows["weights"] = fids[order], weights[order]
         self.counts += (counts := np.bincount(buckets, minlength=BUCKETS))
@@ -79,7 +80,8 @@ class SpilledRows:
             for offsets in self._runs:
                 self._file.seek(offsets[first])
                 data += self._file.read(offsets[end] - offsets[first])
-            rows, first = np.frombuffer(data, self._row), end
+            rows = np.frombuffer(data, self._row)
+            first = end
             yield end, rows["fid"], rows["weights"]
 
 
@@ -109,8 +111,10 @@ class FileImport:
 
     def read(self, name: str, *, only_ids: bool = False) -> Iterator[_Chunk]:
         """Yield a feature's chunks: the file, the share read so far, original IDs, feature IDs and rows."""
-        feature, missing = self._features[name], self._spec.examples.features.missing
-        width, files = self._tables[feature.table].width, find_files(self._urls[name])
+        feature = self._features[name]
+        missing = self._spec.examples.features.missing
+        width = self._tables[feature.table].width
+        files = find_files(self._urls[name])
         if any(file.partition == "model.json" for file in files):  # the folder of an export
             files = [file for file in files if re.match(r"rows-(?!pairs\.)", file.partition)]
         names = pa.array([n for n, other in self._features.items() if other.slot == feature.slot])
@@ -151,7 +155,8 @@ class FileImport:
 
     def write(self, location: Location, at: Cursor, notify: Notify) -> Manifest:
         """Write a base snapshot of each shard, and return their uncommitted manifest."""
-        specs, repeated = self._spec.shards, list[int]()
+        specs = self._spec.shards
+        repeated = list[int]()
         variables = [variable for spec in specs for variable in spec.dense]
         core = self._model.core
         values = _read_state_dict(self._state_dict, variables, core) if self._state_dict else {}
@@ -191,14 +196,19 @@ class FileImport:
         return Manifest(at, specs[0].model, describe_model(specs), chains, {}, 0, 0, rows=rows)
 
     def _spill(self, name: str, into: dict[str, SpilledRows], notify: Notify) -> None:
-        feature, examples, count = self._features[name], self._spec.examples, 0
-        progress, squares, size = ThrottledProgress(f"importing {name}", notify), 0.0, 0
+        feature = self._features[name]
+        examples = self._spec.examples
+        count = 0
+        progress = ThrottledProgress(f"importing {name}", notify)
+        squares = 0.0
+        size = 0
         for _, done, ids, fids, weights in self.read(name):
             squares += np.square(vectors := weights[:, self._linear :], dtype=np.float64).sum()
             size += vectors.size
             into[feature.table].add(fids, weights)
             if any(named.slot == feature.slot for named in examples.named):
-                column, batch = Categorical(name, "id", feature.slot), pa.record_batch({"id": ids})
+                column = Categorical(name, "id", feature.slot)
+                batch = pa.record_batch({"id": ids})
                 texts = extract_id_strings([column], batch, examples.features.missing)
                 for table, rows in encode_names(*texts).items():
                     into[table].add(*rows)
@@ -229,7 +239,8 @@ class FileImport:
 
     def report_matches(self, plan: Plan, notify: Notify) -> bool:
         """Report the imported share of the IDs in the first records. Return whether every feature has been compared."""
-        spec, explode = plan.examples.features, plan.examples.explode
+        spec = plan.examples.features
+        explode = plan.examples.explode
         features = [*self.uncompared.values()]
         if not features or plan.sample is None:
             return True
@@ -247,7 +258,8 @@ class FileImport:
             if not len(fids):
                 continue
             del self.uncompared[feature.name]
-            is_new, example = np.ones(len(fids), np.bool_), None
+            is_new = np.ones(len(fids), np.bool_)
+            example = None
             for _, _, ids, imported, _ in self.read(feature.name, only_ids=True):
                 is_new &= ~np.isin(fids, imported)
                 example = example or next(filter(None, map(str, ids.drop_null())), None)
@@ -266,7 +278,8 @@ def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
         own = np.flatnonzero(fids >> np.uint64(48) == policy.slot)
         rows.last_seen_s[own] = NOT_SEEN_S if policy.ttl_s else 0
         if table.state_width:
-            rate, optimizer = policy.learning_rate, table.optimizer
+            rate = policy.learning_rate
+            optimizer = table.optimizer
             optimizer = optimizer.with_learning_rate(rate) if rate else optimizer
             rows.state[own] = initial_state(optimizer, weights[own], are_trained=True)
     return rows
@@ -312,7 +325,9 @@ def _read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dic
     problems += [f"{key} is missing" for key in own if key not in saved]
     values = {}
     for key in sorted(own.keys() & saved.keys()):
-        tensor, name, shape = saved[key], own[key].name, own[key].shape
+        tensor = saved[key]
+        name = own[key].name
+        shape = own[key].shape
         array = values[name] = np.atleast_1d(tensor.float().numpy(force=True))
         if name.startswith(BUFFER):  # a buffer is flat, and follows a count that marks it as set
             values[name], array, shape = np.insert(array, 0, 1), array.ravel(), (shape[0] - 1,)

@@ -91,7 +91,8 @@ class OriginalIds:
         return [as_string(value) or "" for value in values.to_pylist()]
 
     def _export_feature_rows(self, feature: FidFeature) -> tuple[U64, F32]:
-        fids, rows = [], []
+        fids = []
+        rows = []
         for shard in self._shards:
             table = shard.table(feature.table).export()
             own = table.fids >> np.uint64(IDENTITY_BITS) == feature.slot
@@ -130,7 +131,9 @@ class OriginalIds:
         return values.take(at), at.null_count
 
     def _flush_buffer(self) -> None:
-        buffered, self._buffered, self._rows = self._buffered, [], 0
+        buffered = self._buffered
+        self._buffered = []
+        self._rows = 0
         if self._features.computed:
             buffered = [self._features.with_computed_columns(batch)[0] for batch in buffered]
         for feature in self._own if buffered else ():
@@ -151,7 +154,8 @@ class OriginalIds:
 
     def _merge_new_values(self, feature: ValueFeature) -> None:
         """Add the new values of a feature, and drop those that have no embedding."""
-        parts, self._new[feature.name] = self._new[feature.name], []
+        parts = self._new[feature.name]
+        self._new[feature.name] = []
         if not parts:
             return
         parts += [self.values[feature.name]] if feature.name in self.values else []

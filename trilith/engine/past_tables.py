@@ -44,7 +44,8 @@ class PastTables:
         first, *others = (shard.positions() for shard in self._shards)
         if any(other != first for other in others):
             return []  # a batch has reached only some shards, and must be resumed
-        names, positions = [name for name in first if name.startswith(TABLE_PREFIX)], Counter(first)
+        names = [name for name in first if name.startswith(TABLE_PREFIX)]
+        positions = Counter(first)
         for name in names:
             self._offsets.setdefault(strip_pass_suffix(name), {})[pass_number(name)] = first[name]
             positions[partition_name_in_pass(SUM, pass_number(name))] += positions.pop(name)
@@ -59,7 +60,8 @@ class PastTables:
 
         length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
         """
-        offsets, done = self._offsets.pop(table, {}), 0
+        offsets = self._offsets.pop(table, {})
+        done = 0
         per_shard = [_with_offsets(shard.positions(), {table: offsets}) for shard in self._shards]
         while all(
             positions[partition_name_in_pass(table, done)] >= length for positions in per_shard

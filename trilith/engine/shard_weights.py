@@ -22,7 +22,8 @@ class ShardWeightSource:
     """Pulls the current rows and dense variables for each prediction."""
 
     def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
-        self._first, self._client = shards[0], client
+        self._first = shards[0]
+        self._client = client
         self._shards = shards
         self._uncertain = {
             evidence_table_name(table.name): table.name for table in shards[0].spec.tables

@@ -42,7 +42,8 @@ Notify = Callable[[str], None]
 
 def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     """Return an engine with a checkpoint's model. Raises IncompatibleModelError or StoreError."""
-    location, manifest = checkpoint.location, checkpoint.manifest
+    location = checkpoint.location
+    manifest = checkpoint.manifest
     as_stored = checkpoint.shard_specs()
     spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
     shards = _build_restorer(location, checkpoint.notify).restore(manifest, spec.shards)
@@ -68,7 +69,8 @@ def warm_start_engine(
     for line in start.reported[1:]:
         notify(line)
     with TemporaryDirectory(prefix="trilith-") as folder:
-        location, memory_bytes = open_location(folder), CompactSection().memory_bytes
+        location = open_location(folder)
+        memory_bytes = CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), _warnings(notify), memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
@@ -94,7 +96,9 @@ def save_engine_to_store(
     overwrite: Create no snapshot, and delete a job's checkpoints too.
     Raises StoreInUseError if a job is running on the store, or another StoreError.
     """
-    spec, clock, snapshot = engine.spec, engine.clock, None
+    spec = engine.spec
+    clock = engine.clock
+    snapshot = None
     section = StoreSection(url, keep=KeepSection.only())
     store = CheckpointStore(spec.name, section, clock=clock, notify=notify, successor=False)
     try:
@@ -122,7 +126,8 @@ def save_engine_to_store(
         if (deletions := store.read_deletions().with_ids(engine.deletions.ids)).ids:
             store.save_deletions(deletions.as_of(0))  # this model may have their rows
         engine.purge_deleted_ids()
-        headers, n_bytes = {}, 0
+        headers = {}
+        n_bytes = 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
         for shard in engine.shards:
             # Write the whole shard as one block of changes to an empty shard.
@@ -152,7 +157,8 @@ def save_engine_to_store(
 
 def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     """Add the engine's withdrawals to those of the store, and end only those that the engine has restored."""
-    current, stored = engine.withdrawals.current, store.read_withdrawals()
+    current = engine.withdrawals.current
+    stored = store.read_withdrawals()
     earlier = engine.stored_withdrawals
     is_own = earlier.look_up(current.keys)[1] != current.times_us
     is_gone = current.look_up(earlier.keys)[1] < 0

@@ -90,7 +90,8 @@ def plan_warm_start(
             f"store {where} holds no model to start from; init_from needs the store of a job that has "
             "trained"
         )
-    stored, dropped = manifest.description, frozenset(reset)
+    stored = manifest.description
+    dropped = frozenset(reset)
     resumes = wanted.resume
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
@@ -161,7 +162,8 @@ def write_warm_start(
         return load_retired_offsets(source, positions) if start.worker else {}
 
     chains = tuple(replace(chain, positions=copied(chain.positions)) for chain in other.shards)
-    manifest, damaged = replace(other, shards=chains, positions=copied(other.positions)), set[str]()
+    manifest = replace(other, shards=chains, positions=copied(other.positions))
+    damaged = set[str]()
     while True:
         try:
             made, n_bytes = reshard_bases(

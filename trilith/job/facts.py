@@ -211,7 +211,8 @@ def describe_cluster(plan: JobConfig) -> str:
         )
     if plan.store is None or plan.store.url.startswith("memory:"):
         return "not possible: it needs a store that every machine reaches; add store: {url: ...}"
-    cluster, serve = plan.cluster, plan.serve
+    cluster = plan.cluster
+    serve = plan.serve
     held = f", each with 1/{serve.parts} of the rows" if serve.parts > 1 else ""
     parts = [
         f"{cluster.shards} shard(s)",

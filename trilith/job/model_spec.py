@@ -139,7 +139,8 @@ class ModelSpec:
         """Return everything that a worker needs to train this model, other than `make_model` and `train`."""
         from trilith.worker.learner_factory import ModelParts
 
-        features, task = self.examples.features, self.task
+        features = self.examples.features
+        task = self.task
         # A recommender or feed computes its top-k metrics as part of training. Only other models need a separate
         # recommender for these metrics.
         recommend = None if task.plans_pushes else self.recommend

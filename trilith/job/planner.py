@@ -125,7 +125,9 @@ def open_for_training(
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged_source
 
-    examples, train, shuffle = spec.examples, spec.train, shuffle_rule(job, spec)
+    examples = spec.examples
+    train = spec.train
+    shuffle = shuffle_rule(job, spec)
     needed = source_columns(examples, train)
     optional = dict.fromkeys(examples.optional_columns)
     if train.metrics.loop is not None:
@@ -145,7 +147,8 @@ def _build_job_config(
     job: LoadedJob, options: RunOptions, *, sample: DataSample | None, reads_own_source: bool
 ) -> JobConfig:
     settings = job.settings
-    spread, follow = options.get("spread"), options.get("follow", False)
+    spread = options.get("spread")
+    follow = options.get("follow", False)
     require_compatible(job.document)
     cluster = resolve_cluster_section(job, spread)
     shards = options.get("shards") if spread is None else cluster.shards

@@ -28,7 +28,8 @@ def shared_rows_budget(
     """
     if plan.cluster.resources.shard.memory_bytes:
         return None
-    spec, parts = plan.shards[0], plan.serve.parts
+    spec = plan.shards[0]
+    parts = plan.serve.parts
     served = (table for table in spec.tables if table.is_served)
     # The mix of tables is unknown, so assume the one that is largest in a replica.
     ratios = [ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served]

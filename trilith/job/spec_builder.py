@@ -138,7 +138,8 @@ class JobSpecBuilder:
         return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
-        job, bases = self.job, self.bases
+        job = self.job
+        bases = self.bases
         task = task_of(job)
         own = None if learned is None else learned.description
         base = None if bases is None else bases.snapshots()[0].manifest.description
@@ -178,7 +179,8 @@ class JobSpecBuilder:
             metrics = replace(metrics, unordered="all")
         elif recipe.has_grouped_ties:
             metrics = replace(metrics, unordered="ties")
-        weight, checks = job.settings.weight, column_checks(job)
+        weight = job.settings.weight
+        checks = column_checks(job)
         wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
         wanted += [] if weight is None else [weight.column]
         wanted += [*checks, *features.averaged_columns]
@@ -230,7 +232,8 @@ class _ShardFactory:
     unique: UniqueEvents | None
 
     def __call__(self, shards: int, model: Model | None = None) -> tuple[ShardSpec, ...]:
-        model, features = model or self.make_model(), self.features
+        model = model or self.make_model()
+        features = self.features
         if len(features.tables) > 1:
             require_compatible(self.defaults.job.document, "several tables")
         specs = build_shard_specs(self.defaults, features, model, shards)

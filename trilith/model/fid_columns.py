@@ -132,7 +132,9 @@ class PackedColumns(Mapping[str, FidColumn]):
         is_compact: bool = False,
     ) -> None:
         self.names = names
-        self.fids, self.starts, self.lines = fids, starts, lines
+        self.fids = fids
+        self.starts = starts
+        self.lines = lines
         # Kernels assume row-major order, which np.concatenate() does not guarantee.
         self.offsets = np.ascontiguousarray(offsets)
         self.is_compact = is_compact
@@ -148,7 +150,10 @@ class PackedColumns(Mapping[str, FidColumn]):
         if isinstance(columns, PackedColumns):
             return columns if names is None else columns.select(names)
         names = tuple(columns) if names is None else names
-        fids, starts, lines, offsets = [_NO_FIDS], [0], [], [np.arange(size + 1)]
+        fids = [_NO_FIDS]
+        starts = [0]
+        lines = []
+        offsets = [np.arange(size + 1)]
         for name in names:
             column = columns[name]
             if len(column.fids) != (size if column.offsets is None else column.offsets[-1]):
@@ -167,7 +172,8 @@ class PackedColumns(Mapping[str, FidColumn]):
         """Split a column into consecutive parts with equally many examples, one part for each name."""
         count = len(names)
         size = (len(column.fids) if column.offsets is None else len(column.offsets) - 1) // count
-        firsts, steps = np.arange(count) * size, np.arange(size + 1)[None]
+        firsts = np.arange(count) * size
+        steps = np.arange(size + 1)[None]
         zeros = np.zeros(count, np.int64)
         if column.offsets is None:
             return PackedColumns(names, column.fids, firsts, zeros, steps, is_compact=True)
@@ -181,7 +187,9 @@ class PackedColumns(Mapping[str, FidColumn]):
         parts = [part for part in parts if part.names] or parts
         if len(parts) == 1:
             return parts[0].select(names)
-        starts, lines, offsets = [], [], [np.arange(parts[0].size + 1)[None]]
+        starts = []
+        lines = []
+        offsets = [np.arange(parts[0].size + 1)[None]]
         fid_count = line_count = 0
         for part in parts:
             is_list = part.lines > 0
@@ -262,8 +270,10 @@ class PackedColumns(Mapping[str, FidColumn]):
         view = self._views.get(name)
         if view is None:
             at = self._position_of[name]
-            start, line = self.starts.item(at), self.lines.item(at)
-            begin, end = self.offsets.item(line, 0), self.offsets.item(line, -1)
+            start = self.starts.item(at)
+            line = self.lines.item(at)
+            begin = self.offsets.item(line, 0)
+            end = self.offsets.item(line, -1)
             offsets = self.offsets[line] - begin if line else None
             view = self._views[name] = FidColumn(self.fids[start + begin : start + end], offsets)
         return view

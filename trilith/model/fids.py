@@ -125,7 +125,8 @@ def missing_fid(prefix: np.uint64) -> np.uint64:
 
 def is_anonymous(fids: U64) -> Bool:
     """Return a mask of the feature IDs that stand for a missing value or a placeholder like "undefined"."""
-    known, identities = _anonymous_identities(), fids & np.uint64(IDENTITY_MASK)
+    known = _anonymous_identities()
+    identities = fids & np.uint64(IDENTITY_MASK)
     found: Bool = known.take(known.searchsorted(identities), mode="clip") == identities
     return found
 

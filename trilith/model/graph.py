@@ -123,7 +123,8 @@ class Graph:
         self._graph.node.append(self._onnx.helper.make_node(operator, names, [name], **attributes))
 
     def _add_constant(self, value: Any) -> str:
-        array, name = np.asarray(value), f"@constant.{len(self._graph.initializer)}"
+        array = np.asarray(value)
+        name = f"@constant.{len(self._graph.initializer)}"
         array = array.astype(np.float32) if array.dtype.kind == "f" else array
         self._graph.initializer.append(self._onnx.numpy_helper.from_array(array, name))
         return name
@@ -174,9 +175,12 @@ class GraphInputs(NamedTuple):
         cls, layout: FeatureLayout, width_of: Callable[[str], int], dense: Mapping[str, F32]
     ) -> GraphInputs:
         """Create a graph with the inputs `rows:FEATURE`, `numbers`, and a list's `lengths:` and `weights:`."""
-        graph, rows, lists = Graph(), {}, {}
+        graph = Graph()
+        rows = {}
+        lists = {}
         for field in layout.fields:
-            name, width = field.name, width_of(field.table)
+            name = field.name
+            width = width_of(field.table)
             if field.pooling is None:
                 rows[name] = graph.add_input(f"rows:{name}", np.float32, width)
                 continue

@@ -201,7 +201,8 @@ class NumericLoss(Loss):
     def updated_stats(self, labels: F32, known: F32 | None) -> F32:
         """Return the label statistics after adding a batch's labels. The spread is valid for squared loss."""
         count, mean, spread = (0.0, 0.0, 0.0) if known is None else known.tolist()
-        total, distances = count + len(labels) or 1.0, labels - np.float64(mean)
+        total = count + len(labels) or 1.0
+        distances = labels - np.float64(mean)
         shift = distances.sum() / total
         spread = (count * (spread + shift**2) + np.square(distances - shift).sum()) / total
         return np.array([total, mean + shift, spread], np.float32)

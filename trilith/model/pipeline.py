@@ -79,11 +79,14 @@ class Pipeline:
         kinds: Sequence[type[PipelineStage]] = STAGES,
     ) -> None:
         """Build the stages that `spec` uses, and a core for the inputs that they produce."""
-        self.spec, self.loss = spec, spec.loss
+        self.spec = spec
+        self.loss = spec.loss
         self.inputs: list[InputStage] = []
         self.offsets: list[OffsetStage] = []
         self.outputs: list[OutputStage] = []
-        layout, heads, corrected = spec.layout, spec.loss.heads, spec.loss.stacked_labels
+        layout = spec.layout
+        heads = spec.loss.heads
+        corrected = spec.loss.stacked_labels
         for kind in (kind for kind in kinds if kind.is_used(spec)):
             if issubclass(kind, InputStage):
                 self.inputs.append(kind(replace(spec, layout=layout)))
@@ -99,7 +102,8 @@ class Pipeline:
         self.floors = [stage for stage in self.outputs if stage.name == FloorStage.name]
         self.corrections = [stage for stage in self.outputs if stage not in self.floors]
         self.outputs = [*self.corrections, *self.floors]
-        self.core, self.core_layout = make_core(layout), layout
+        self.core = make_core(layout)
+        self.core_layout = layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         # A core may have a fast path that processes the features that candidates share only once.
         self._forward_candidates = getattr(self.core, "forward_candidates", None)
@@ -178,7 +182,8 @@ class Pipeline:
         updated: The variables that already have their update for this batch.
         """
         updates: dict[str, F32] = {}
-        batch, repeats = inputs.batch, inputs.batch.repeats
+        batch = inputs.batch
+        repeats = inputs.batch.repeats
         # A floor has its own rule for repeated examples.
         new = None if repeats is None or floors else np.flatnonzero(~repeats)
         for stage in self.floors if floors else self.corrections:

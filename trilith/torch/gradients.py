@@ -104,13 +104,17 @@ class Accumulator:
         if ids is None:
             self._running.append(None)
             return
-        keys, grads = ids.keys, _grad_to_rows(grad)
+        keys = ids.keys
+        grads = _grad_to_rows(grad)
         if kept is not None:
-            keys, hints, grads = keys[kept], hints[kept], grads[kept]
+            keys = keys[kept]
+            hints = hints[kept]
+            grads = grads[kept]
         self._running.append((keys, hints, grads, ids.strings))
 
     def finish_backward_pass(self, grad: torch.Tensor) -> torch.Tensor:
-        self._finished, self._running = self._running, []
+        self._finished = self._running
+        self._running = []
         if grad:  # lookups pass zero
             raise unsupported_error("a loss that uses its parameter, such as a weight penalty")
         return grad.as_subclass(_NoGradient)
@@ -144,7 +148,8 @@ class Accumulator:
                     "DistributedDataParallel and FSDP, or train with a Trilith job"
                 )
             self._missed_steps += self._passes > 0 and self._last_optimizer_step != _optimizer_steps
-            self._passes, self._last_optimizer_step = self._passes + 1, _optimizer_steps
+            self._passes = self._passes + 1
+            self._last_optimizer_step = _optimizer_steps
             if self._passes >= _MOST_PASSES or self._missed_steps >= _MOST_MISSED_STEPS:
                 self.warn_if_never_stepped()
 
@@ -170,15 +175,19 @@ class Accumulator:
                 None if self.grad is None else _grad_to_rows(self.grad).reshape(total.grads.shape)
             )
             if grads is None or (self._was_nonzero and not _is_nonzero(grads)):
-                self.grad, self._total, self._strings = None, None, {}
+                self.grad = None
+                self._total = None
+                self._strings = {}
             else:
                 self._total = GradientTotal(total.keys, total.hints, grads, total.counts)
 
     def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
         self._sync_from_grad()
-        total, storage = self._total, self.storage
-        dropped, self._dropped_in_eval = self._dropped_in_eval, False
+        total = self._total
+        storage = self.storage
+        dropped = self._dropped_in_eval
+        self._dropped_in_eval = False
         if total is None and dropped:
             _warn(
                 "a trilith.torch embedding is not updated in eval() mode; call train(), or freeze it "
@@ -214,7 +223,10 @@ class Accumulator:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
         if prepared is not None:
             self.storage.step(self._strings, *prepared)
-        self.grad, self._total, self._strings, self._running = None, None, {}, []
+        self.grad = None
+        self._total = None
+        self._strings = {}
+        self._running = []
 
 
 class Lookup(torch.autograd.Function):

@@ -34,7 +34,8 @@ class Handle(torch.nn.Parameter):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = func.__name__, kwargs or {}
+        name = func.__name__
+        kwargs = kwargs or {}
         if getattr(func, "__self__", None) is torch.Tensor.data:
             name = "detach" if name == "__get__" else "set data"
         if name in ("_foreach_copy_", "_foreach_lerp_"):
@@ -86,5 +87,6 @@ def bind(scalar: Any, accumulator: Accumulator) -> Any:
         scalar.requires_grad_().register_hook(accumulator.finish_backward_pass)
         scalar.register_post_accumulate_grad_hook(accumulator.accumulate_gradient)
         scalar.requires_grad_(requires_grad)
-        scalar.__class__, scalar.table_gradient = Handle, accumulator
+        scalar.__class__ = Handle
+        scalar.table_gradient = accumulator
     return scalar

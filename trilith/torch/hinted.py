@@ -38,7 +38,8 @@ def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
     rows = table.rows
     weights = np.empty((keys.size, rows.layout.width), np.float32)
     hints = np.empty(keys.size, np.int64)
-    out, scratch = weights.ravel(), (np.empty_like(keys), np.empty_like(hints))
+    out = weights.ravel()
+    scratch = (np.empty_like(keys), np.empty_like(hints))
     _call_without_dispatch(
         read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch
     )
@@ -50,11 +51,14 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
 
     parts: The keys, row hints and float32[n, dim] gradients of at least one lookup.
     """
-    n, width = sum(part[0].size for part in parts), parts[0][2].shape[1]
+    n = sum(part[0].size for part in parts)
+    width = parts[0][2].shape[1]
     size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
     buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
-    unique, first_hints = np.empty(n, np.uint64), np.empty(n, np.int64)
-    sums, counts = np.empty((n, width), np.float32), np.empty(n, np.uint32)
+    unique = np.empty(n, np.uint64)
+    first_hints = np.empty(n, np.int64)
+    sums = np.empty((n, width), np.float32)
+    counts = np.empty(n, np.uint32)
     outputs = unique, first_hints, sums.ravel(), counts
     u = 0
     for keys, hints, grads in parts:
@@ -78,7 +82,9 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
     """Step all rows, adding l2 * weights to the gradient and subtracting shrink * weights afterward."""
     if not (l2 or shrink):
         return push_with_hints(table, total)
-    at, arrays, stored = table.rows.layout, table.rows.arrays, table.export().fids
+    at = table.rows.layout
+    arrays = table.rows.arrays
+    stored = table.export().fids
     weights, hints = pull_with_hints(table, stored)
     dense = add_gradient_totals(
         total, GradientTotal(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32))
@@ -97,7 +103,8 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
 def push_with_hints(table: Table, total: GradientTotal) -> int:
     """Apply a step like table.push() at the table's current time. Return the number of rows created."""
     keys, hints, grads, counts = total
-    rows, now_s = table.rows, table.clock_s
+    rows = table.rows
+    now_s = table.clock_s
     if rows.policies.optimizer_kind == SGD:
         skipped = np.empty(keys.size, np.int64)
         parts = rows.reading, rows.layout, rows.policies
@@ -109,7 +116,9 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
             return 0
         if n < keys.size:
             rest = skipped[:n]
-            keys, grads, counts = keys[rest], grads.take(rest, 0), counts[rest]
+            keys = keys[rest]
+            grads = grads.take(rest, 0)
+            counts = counts[rest]
     return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
 
 

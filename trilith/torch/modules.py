@@ -156,7 +156,8 @@ class _TableModule(nn.Module):
             raise ValueError("weights must be finite, but contain NaN or infinity")
         values = values.reshape(-1, self.embedding_dim)
         if (kept := self._non_padding_mask(parsed)) is not None:
-            parsed, values = parsed._replace(keys=parsed.keys[kept]), values[kept]
+            parsed = parsed._replace(keys=parsed.keys[kept])
+            values = values[kept]
         self._storage.assign(parsed, values)
 
     def train(self, mode: bool = True) -> Self:
@@ -201,7 +202,8 @@ class _TableModule(nn.Module):
         weights, hints = hinted.pull_with_hints(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
-        handle, accumulator = self.handle, self._accumulator
+        handle = self.handle
+        accumulator = self._accumulator
         accumulator.check_copies_unmodified()
         if getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported_error("replacing its parameter")

@@ -128,7 +128,8 @@ class Storage:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
             self.table.set_optimizer(optimizer)
-        table, keys = self.table, total.keys
+        table = self.table
+        keys = total.keys
         if hinted.push_with_decay(table, total, *decay) and strings:
             self._strings.update((key, strings[key]) for key in keys[table.contains(keys)].tolist())
         self.steps += 1
@@ -156,10 +157,12 @@ class Storage:
         if replace(source.settings, seed=self.settings.seed) != self.settings:
             raise SpecError("to average or copy two embeddings, create them with the same options")
         self.id_type, table = common_id_type(self.id_type, source.id_type), self.table
-        own, other = table.export(), source.table.export()
+        own = table.export()
+        other = source.table.export()
         keys, at = np.unique(np.concatenate([own.fids, other.fids]), return_inverse=True)
         weights = (1 - weight) * table.pull(keys) + weight * source.table.pull(keys)
-        state, seen = initial_state(table.spec.optimizer, weights), np.zeros(keys.size, np.uint32)
+        state = initial_state(table.spec.optimizer, weights)
+        seen = np.zeros(keys.size, np.uint32)
         state[at[: own.fids.size]] = own.state
         np.maximum.at(seen, at, np.concatenate([own.last_seen_s, other.last_seen_s]))
         table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used_rows)
@@ -182,7 +185,8 @@ class Storage:
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """Return a copy of the state as the arrays STATE_KEYS. Equal states give equal arrays."""
-        rows, counts = self.table.export(), self.table.admission.export()
+        rows = self.table.export()
+        counts = self.table.admission.export()
         order = np.argsort(rows.fids)
         keys = rows.fids[order]
         metadata: dict[str, Any] = {
@@ -252,13 +256,16 @@ class Storage:
         strings = {}
         if metadata["id_type"] == "string":
             strings = dict(zip(keys.tolist(), _decode_json(state["strings"]), strict=True))
-        self.settings, self.table, self._strings = settings, table, strings
+        self.settings = settings
+        self.table = table
+        self._strings = strings
         self.id_type, self.steps = metadata["id_type"], metadata["steps"]
         self._has_time = metadata["has_time"]
         is_same_optimizer = (
             self.optimizer is None or self.optimizer.name == table.spec.update_rule_id
         )
-        lr, first_lr = metadata["lr"], metadata.get("first_lr")
+        lr = metadata["lr"]
+        first_lr = metadata.get("first_lr")
         # Only the progress of a schedule is restored. Old checkpoints do not show whether there was one.
         if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):
             if first_lr is None:
@@ -267,7 +274,8 @@ class Storage:
 
     def _reset_optimizer(self, optimizer: Optimizer) -> None:
         """Move the weights to a table with the initial state of another kind of optimizer."""
-        rows, counts = self.table.export(), self.table.admission.export()
+        rows = self.table.export()
+        counts = self.table.admission.export()
         table = self.settings.new_table(optimizer)
         table.reserve_rows(rows.fids.size)
         state = initial_state(optimizer, rows.weights)
@@ -279,7 +287,8 @@ class Storage:
             table.admission.apply(counts, replace=True)
         if self._strings:
             self._strings = {key: self._strings[key] for key in rows.fids.tolist()}
-        self.table, self.steps = table, 0
+        self.table = table
+        self.steps = 0
 
 
 def _encode_json(value: object) -> npt.NDArray[np.uint8]:

@@ -212,7 +212,8 @@ class Ledger:
     def _record_batch(
         self, prepared: PreparedBatch, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
     ) -> int:
-        records, batch = prepared.records, prepared.batch
+        records = prepared.records
+        batch = prepared.batch
         self.quarantine.add(records.rejected)
         if prepared.raw is not None and self.validating:
             self._buffer_loop_traffic(prepared.raw)
@@ -235,7 +236,8 @@ class Ledger:
             return 0
         if self.recent_batches is not None and self.validating:
             self.recent_batches.record(prepared, learned)
-        at_training, labels = learned.probabilities, batch.labels
+        at_training = learned.probabilities
+        labels = batch.labels
         unshrunk = at_training if learned.unshrunk is None else learned.unshrunk
         if batch.sampling is not None:
             at_training, unshrunk = map(batch.sampling.predictions, (at_training, unshrunk))
@@ -248,21 +250,23 @@ class Ledger:
         retrieval = self._metrics.retrieval
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
-        size, times_us = batch.size, batch.event_ts_us
+        size = batch.size
+        times_us = batch.event_ts_us
         observer = self._observer
         listings = 0 if batch.kinds is None else int(batch.is_kind(Kind.LISTING).sum())
         if learned.labels is not None:
             # A feed predicts only its impressions, so leave its events and catalog updates out of the metrics.
-            clicks, rows = learned.labels, np.flatnonzero(~np.isnan(at_training))
+            clicks = learned.labels
+            rows = np.flatnonzero(~np.isnan(at_training))
             labels = clicks[rows]
             self._record_impressions(batch, clicks, unshrunk)
             observer = None
-            batch, records = (
-                replace(select_rows(batch, rows), labels=labels),
-                records.select_rows(rows),
-            )
+            batch = replace(select_rows(batch, rows), labels=labels)
+            records = records.select_rows(rows)
             groups = self.group_keys(records)
-            at_training, unshrunk, scored = at_training[rows], unshrunk[rows], probabilities[rows]
+            at_training = at_training[rows]
+            unshrunk = unshrunk[rows]
+            scored = probabilities[rows]
         else:
             scored = probabilities
         if self.validating and not self._metrics.spec.has_labels:
@@ -313,7 +317,9 @@ class Ledger:
             self._flush_loop_traffic()
 
     def _flush_loop_traffic(self) -> None:
-        batches, self._uncounted, self._uncounted_rows = self._uncounted, [], 0
+        batches = self._uncounted
+        self._uncounted = []
+        self._uncounted_rows = 0
         if batches and self._metrics.earnings is not None:
             self._metrics.earnings.update(batches)
 
@@ -359,10 +365,12 @@ class Ledger:
             self._flush_predictions()
 
     def _flush_predictions(self) -> None:
-        hashes, self._hashes = self._hashes, []
+        hashes = self._hashes
+        self._hashes = []
         if hashes:
             self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
-        pending, self._unscored_served = self._unscored_served, []
+        pending = self._unscored_served
+        self._unscored_served = []
         if pending:
             served, at_training, labels, event_ts_us, weights, slates = zip(*pending, strict=True)
             self._metrics.record_served(
@@ -373,7 +381,8 @@ class Ledger:
                 None if weights[0] is None else np.concatenate(weights),
                 np.concatenate(slates),
             )
-        unscored, self._unscored = self._unscored, []
+        unscored = self._unscored
+        self._unscored = []
         if unscored:
             probabilities, labels, event_ts_us, places, weights, shown = zip(*unscored, strict=True)
             self._metrics.update(
@@ -404,13 +413,15 @@ class Ledger:
 
         Later examples get more weight, because the check is meant to assess the latest model.
         """
-        batch, keys = prepared.batch, prepared.example_keys()
+        batch = prepared.batch
+        keys = prepared.example_keys()
         age = max(self.examples, prepared.records.begin) + batch.size
         counts = batch.example_counts(labels)
         weights = np.full(batch.size, float(age)) * (1 if counts is None else counts)
         live, labels = np.atleast_3d(np.array([live, labels]))
         for at, metrics in enumerate(metrics_by_label(self._metrics).values() or [self._metrics]):
-            sums, of_numbers = metrics.frozen_sums, metrics.spec.of_numbers
+            sums = metrics.frozen_sums
+            of_numbers = metrics.spec.of_numbers
             score = partial(
                 sums.score, keys, live[:, at], labels[:, at], weights, of_numbers=of_numbers
             )

@@ -152,7 +152,8 @@ class Quarantine:
         """Count a dropped batch and write it to the dead-letter file. Return False if it was already counted."""
         if not self._count_batch(spans, reason):
             return False
-        marks, first = self._written.batches, spans[0]
+        marks = self._written.batches
+        first = spans[0]
         if first.begin >= marks.get(first.partition, 0):
             parts = [asdict(span) for span in spans]
             more = {"and": parts[1:]} if parts[1:] else {}

@@ -137,7 +137,8 @@ class Guard:
         """Check a finished time window, add it to the baseline if it is normal, and return the active alarms."""
         if self._first_window < 0:
             self._first_window = number
-        begin_us, history = number * self._window_us, self._baseline
+        begin_us = number * self._window_us
+        history = self._baseline
         usual = self._usual_rate(number)
         self._rates.clump = self._examples_per_visitor(number)
         is_out, rate = self._rates.close_window(number, seen.example_count, usual)
@@ -222,7 +223,8 @@ class Guard:
                 for alarm in found
             )
             self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
-            self.alarms, self._last_alarm_window = found, number
+            self.alarms = found
+            self._last_alarm_window = number
             self._rates.largest.drop_latest()
             self._baseline.largest.drop_latest()
 
@@ -240,8 +242,10 @@ class Guard:
         return seen.sampled_count / (1 + (self._baseline.examples_per_visitor - 1) * share)
 
     def _evaluate_window(self, number: int, seen: Observation) -> _WindowEvaluation:
-        history, metrics = self._baseline, self._metric_set
-        begin_us, settled = number * self._window_us, self._settled_windows(number)
+        history = self._baseline
+        metrics = self._metric_set
+        begin_us = number * self._window_us
+        settled = self._settled_windows(number)
         now = metrics.compute(seen, history.value_distributions_at(begin_us))
         usual = history.metrics.expected_at(begin_us)
         normal = metrics.to_test_scale(metrics.nearest_normal(now.values, usual))
@@ -313,9 +317,12 @@ class Guard:
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
-        self._rates.largest.values, self._windows = rates, windows
-        self._first_window, self._last_learned_window = first, learned
-        self.accepted, self.served_from = accepted, served_from
+        self._rates.largest.values = rates
+        self._windows = windows
+        self._first_window = first
+        self._last_learned_window = learned
+        self.accepted = accepted
+        self.served_from = served_from
         if learned >= self._live_from:
             self._live_windows = live
 

@@ -114,7 +114,8 @@ class GuardBaseline:
             self.seen[row] += 1
             # The first windows get equal weights.
             self.shares[row] += max(weight, 1 / self.seen[row]) * (shares - self.shares[row])
-        own, units = numeric_moments(seen)[1], self.units[self._metric_set.means]
+        own = numeric_moments(seen)[1]
+        units = self.units[self._metric_set.means]
         step = max(_LONG_WEIGHT, 1 / self.seen[0]) * (np.maximum(own, _LEAST_UNIT) - units)
         units += np.nan_to_num(step)
 
@@ -130,7 +131,8 @@ class GuardBaseline:
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
-        names, saved = list(self._metric_set.names), None
+        names = list(self._metric_set.names)
+        saved = None
         if state.get("names") == [name for name in names if name not in OF_SERVED]:
             # Earlier releases did not check served predictions.
             saved = ~np.isin(names, OF_SERVED)

@@ -105,7 +105,8 @@ class Observation:
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
-        ids, numbers = len(columns.ids), len(columns.numbers)
+        ids = len(columns.ids)
+        numbers = len(columns.numbers)
         return cls(
             np.zeros(len(WindowTotals._fields)),
             np.zeros((ids + numbers, BUCKETS, 2)),

@@ -81,8 +81,10 @@ class StreamObserver:
         self._clock_us = self._since_us = self._first_window = 0
         self._waiting: list[_Sample] = []
         self._n_waiting = 0
-        self._sample_budget, self._sample_refill_s = _MOST_SAVED, 0.0
-        self._window_budget, self._window_refill_s = float(_MOST_WINDOWS), 0.0
+        self._sample_budget = _MOST_SAVED
+        self._sample_refill_s = 0.0
+        self._window_budget = float(_MOST_WINDOWS)
+        self._window_refill_s = 0.0
         self._known_ids = _KnownIds()
 
     def reset(self) -> None:
@@ -149,7 +151,8 @@ class StreamObserver:
 
         A late example belongs to the window that is open when it arrives.
         """
-        before_us, self._clock_us = self._clock_us, max(self._clock_us, int(event_ts_us.max()))
+        before_us = self._clock_us
+        self._clock_us = max(self._clock_us, int(event_ts_us.max()))
         last = self._clock_us // self._window_us
         if not self._since_us:
             self._since_us = self._clock_us
@@ -163,7 +166,8 @@ class StreamObserver:
         """Return how many of a batch's examples the budget allows to sample, and charge for them."""
         now_s = self._now_s()
         earned = self._sample_budget + (now_s - self._sample_refill_s) * _PER_S
-        self._sample_budget, self._sample_refill_s = min(earned, _MOST_SAVED), now_s
+        self._sample_budget = min(earned, _MOST_SAVED)
+        self._sample_refill_s = now_s
         size = min(examples, max(_SAMPLED, int(self._sample_budget) // 2))
         if self._sample_budget < size + _FOR_A_BATCH:
             return 0
@@ -174,7 +178,8 @@ class StreamObserver:
         """Return whether the rate limit allows this many new time windows. Fast backfills exceed it."""
         now_s = self._now_s()
         earned = self._window_budget + (now_s - self._window_refill_s) * _WINDOWS_PER_S
-        self._window_budget, self._window_refill_s = min(earned, float(_MOST_WINDOWS)), now_s
+        self._window_budget = min(earned, float(_MOST_WINDOWS))
+        self._window_refill_s = now_s
         if self._window_budget < windows:
             return False
         self._window_budget -= windows
@@ -182,7 +187,8 @@ class StreamObserver:
 
     def _discard_windows(self, first: int) -> None:
         self._windows, self._changed, self._waiting = {}, set(), []
-        self._n_waiting, self._first_window = 0, first
+        self._n_waiting = 0
+        self._first_window = first
 
     def _get_or_create_window(self, number: int) -> Observation:
         found = self._windows.get(number)
@@ -199,7 +205,9 @@ class StreamObserver:
         return found
 
     def _flush_samples(self) -> None:
-        waiting, self._waiting, self._n_waiting = self._waiting, [], 0
+        waiting = self._waiting
+        self._waiting = []
+        self._n_waiting = 0
         if not waiting:
             return
         windows = np.concatenate([batch.windows for batch in waiting])
@@ -212,7 +220,8 @@ class StreamObserver:
         is_served = np.isfinite(labels) & np.isfinite(served)
         is_new = self._known_ids.record(fids)
         remembers = self._clock_us - self._since_us >= self._memory_us
-        first, last = int(windows[0]), int(windows[-1])
+        first = int(windows[0])
+        last = int(windows[-1])
         for number in (first,) if first == last else np.unique(windows).tolist():
             if number not in self._windows:
                 continue
@@ -309,9 +318,12 @@ def _sample_batch(
     labels = batch.labels if batch.labels is not None else predictions
     served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
     if labels.ndim > 1:  # only the first label is observed
-        labels, predictions, served = labels[:, 0], predictions[:, 0], served[:, 0]
+        labels = labels[:, 0]
+        predictions = predictions[:, 0]
+        served = served[:, 0]
     if columns.order_metric and slates is not None:
-        predictions, served = slate_ranks(predictions, slates), slate_ranks(served, slates)
+        predictions = slate_ranks(predictions, slates)
+        served = slate_ranks(served, slates)
     labels = labels[step]
     fids = [_first_fids(column, step) for column in batch.columns.values()]
     n = len(labels)
@@ -329,7 +341,8 @@ def _first_fids(column: FidColumn, step: I64) -> U64:
     """Return each sampled example's first feature ID, or the ID for a missing value."""
     if column.offsets is None:
         return column.fids[step]
-    begins, ends = column.offsets[:-1][step], column.offsets[1:][step]
+    begins = column.offsets[:-1][step]
+    ends = column.offsets[1:][step]
     if not len(column.fids):
         return np.full(len(begins), _NO_IDENTITY)
     found = column.fids[np.minimum(begins, len(column.fids) - 1)]

@@ -47,9 +47,11 @@ class Overdispersion:
             windows += 1
             square = np.array((examples - before[0]) ** 2 / both)
             median = float(update_running_median(np.array(median), square, windows))
-        middle, oldest = before[_STAY - 1], before[2 * _STAY - 1]
+        middle = before[_STAY - 1]
+        oldest = before[2 * _STAY - 1]
         if not np.isnan(oldest):
-            away, by_chance = middle - (examples + oldest) / 2, middle + (examples + oldest) / 4
+            away = middle - (examples + oldest) / 2
+            by_chance = middle + (examples + oldest) / 4
             season = _SEASON * (examples + 2 * middle + oldest) / 4
             squares = min(max(away**2 - season**2, 0.0), _MOST * median * by_chance)
             means = [

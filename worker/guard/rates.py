@@ -68,7 +68,8 @@ class RateGuard:
         self.clump = 1.0
         self._windows: deque[_WindowCount] = deque(maxlen=_MOST_WINDOWS)
         # When an example last arrived, in windows, and that window's count at the time.
-        self._last_arrival, self._last_arrival_count = 0.0, 0.0
+        self._last_arrival = 0.0
+        self._last_arrival_count = 0.0
         self._closed_windows = 0
         self._was_abnormal = False
 
@@ -90,7 +91,8 @@ class RateGuard:
         self._idle_time_in_windows(number + 1.0, examples)
         self._last_arrival_count, self._closed_windows = 0.0, number + 1
         window = _WindowCount(examples, usual.fewest, usual.most)
-        rarely, often = self._low_rate_score(window), self._high_rate_score(window)
+        rarely = self._low_rate_score(window)
+        often = self._high_rate_score(window)
         self._windows.append(window)
         is_out = self._was_abnormal = self._is_out_of_range(rarely, often)
         if is_out:
@@ -122,7 +124,8 @@ class RateGuard:
         """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""
         examples = most = 0.0
         for recent in (window, *reversed(self._windows)):
-            examples, most = examples + recent.examples, most + recent.most
+            examples = examples + recent.examples
+            most = most + recent.most
             if examples < most:
                 return 0.0
             if examples - most >= _LEAST_BEYOND * self.clump:
@@ -133,7 +136,8 @@ class RateGuard:
         """Return log(usual minimum / example rate), or 0 if the rate is not significantly too low."""
         examples = fewest = 0.0
         for recent in (window, *reversed(self._windows)):
-            examples, fewest = examples + recent.examples, fewest + recent.fewest
+            examples = examples + recent.examples
+            fewest = fewest + recent.fewest
             if fewest >= _LEAST_MISSING * self.clump:
                 return max(0.0, float(np.log((fewest + 1) / (examples + 1))))
         return 0.0

@@ -83,7 +83,8 @@ def adjacent_hours(at_us: int) -> list[int]:
 
 def nan_median(values: F64) -> F64:
     """Return the median over the first axis, ignoring NaN. An all-NaN column gives NaN."""
-    ordered, rows = np.sort(values, axis=0), len(values)
+    ordered = np.sort(values, axis=0)
+    rows = len(values)
     if not np.isnan(ordered[-1]).any():  # NaN sorts last
         middle: F64 = (ordered[(rows - 1) // 2] + ordered[rows // 2]) / 2
         return middle
@@ -104,6 +105,7 @@ def unpack_floats(data: bytes, like: F64, saved: Bool | None = None) -> F64:
 
     saved: A mask of the positions on the last axis that the data has. The others keep the values of `like`.
     """
-    found, own = like.copy(), slice(None) if saved is None else saved
+    found = like.copy()
+    own = slice(None) if saved is None else saved
     found[..., own] = np.frombuffer(data, "<f4").reshape(like[..., own].shape)
     return found

@@ -98,7 +98,8 @@ class MetricSet:
 
         references: float64[k, columns, BUCKETS, 2], baseline distributions. Drift is measured to the nearest.
         """
-        sums, sample = WindowTotals(*seen.sums.tolist()), max(seen.sampled_count, _TINY)
+        sums = WindowTotals(*seen.sums.tolist())
+        sample = max(seen.sampled_count, _TINY)
         chance = 1 / np.sqrt(sample)
         counts = seen.values.sum(axis=2)
         totals = np.maximum(counts.sum(axis=1), _TINY)
@@ -143,7 +144,8 @@ class MetricSet:
         self, seen: Observation, sums: WindowTotals, references: F64
     ) -> tuple[F64, F64]:
         n = max(sums.sample, _TINY)
-        values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), 1 / np.sqrt(n))
+        values = np.full(len(STREAM), np.nan)
+        noise = np.full(len(STREAM), 1 / np.sqrt(n))
         records = sums.examples + sums.rejected
         values[REJECTED] = arcsine_transform(np.array(sums.rejected), np.array(max(records, _TINY)))
         noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
@@ -171,7 +173,8 @@ class MetricSet:
         """Return the entropy, calibration and ranking metrics, and their standard errors."""
         n = max(sums.sample, _TINY)
         chance = 1 / np.sqrt(n)
-        rate, predicted = sums.labels / n, sums.predictions / n
+        rate = sums.labels / n
+        predicted = sums.predictions / n
         spread = max(sums.labels_squared / n - rate * rate, 0.0)
         entropy = calibration = ranking = np.nan
         entropy_noise = calibration_noise = chance
@@ -275,9 +278,11 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
             float(invert_arcsine_transform(np.array(number))) for number in (value, usual)
         )
     elif kind == "mean":
-        value, usual = float(np.sinh(value)), float(np.sinh(usual))
+        value = float(np.sinh(value))
+        usual = float(np.sinh(usual))
     elif kind in ("calibration", "served calibration", "gradient"):
-        value, usual = float(np.exp(value)), float(np.exp(usual))
+        value = float(np.exp(value))
+        usual = float(np.exp(usual))
     form = ".1%" if kind in _SHARES else ".3g"
     what = _REPORTED[kind].format(column)
     return f"{what} {value:{form}}, usually {usual:{form}}"

@@ -72,7 +72,8 @@ class GuardWindows:
             # The worker discarded this window before it reported the final statistics, so drop the partial ones.
             known.windows.pop(was_open, None)
         if observed.clock_us != known.clock_us:
-            known.clock_us, known.quiet_us = observed.clock_us, 0
+            known.clock_us = observed.clock_us
+            known.quiet_us = 0
         if observed.clock_us < self._until_us:
             self._history_us = max(self._history_us, observed.clock_us)
         known.first = observed.first
@@ -100,7 +101,8 @@ class GuardWindows:
             self.skipped = range(self.skipped[0] if self.skipped else self._next_window, resume_at)
             self._next_window = resume_at
         while self._next_window < end:
-            number, self._next_window = self._next_window, self._next_window + 1
+            number = self._next_window
+            self._next_window = self._next_window + 1
             sources = self._sources.values()
             skipping = [s for s in sources if number < s.first and number not in s.windows]
             # If workers take turns, skip a window that any worker lacks, as that worker may have had all the examples.

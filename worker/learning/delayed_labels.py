@@ -48,7 +48,9 @@ class DelayedLabels:
         enrichers: Sequence[Enricher],
         folder: WaitingFolder,
     ) -> None:
-        self._model, self._loss, self._folder = model, Pipeline.from_model(model).loss, folder
+        self._model = model
+        self._loss = Pipeline.from_model(model).loss
+        self._folder = folder
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, self._loss.heads)
@@ -90,7 +92,8 @@ class DelayedLabels:
         is_shown = ~arrivals.is_labeled[records] & (True if seen is None else seen.groups >= 0)
         shown = np.flatnonzero(is_shown)
         shown = shown[np.argsort(places[shown], kind="stable")]
-        batch, records = replace(select_rows(enriched, shown), labels=None), records[shown]
+        batch = replace(select_rows(enriched, shown), labels=None)
+        records = records[shown]
         predictions = np.empty(0, np.float32)
         if batch.size:
             predictions = predict_batch(self._model, self._client, self._lookups, batch)
@@ -106,10 +109,8 @@ class DelayedLabels:
         """Return the training batch with the stateful features and predictions that were served."""
         assert batch.labels is not None  # noqa: S101  # a training batch has labels
         batch = replace(batch, served=np.full_like(batch.labels, np.nan))
-        records, items = (
-            arrivals.rows_at_positions(prepared.records.places),
-            prepared.records.item_indices(),
-        )
+        records = arrivals.rows_at_positions(prepared.records.places)
+        items = prepared.records.item_indices()
         for span, rows in _group_by_partition(arrivals, labels=True):
             own = np.flatnonzero(np.isin(records, rows))
             offsets = arrivals.offsets[records[own]]

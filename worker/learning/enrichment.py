@@ -49,9 +49,11 @@ class EnrichmentStep:
     """
 
     def __init__(self, context: StepContext) -> None:
-        enrichers, waiting = context.enrichers, context.waiting
+        enrichers = context.enrichers
+        waiting = context.waiting
         self._client = RoutingClient(context.client.shards)
-        self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
+        self._enrichers = enrichers
+        self._enrichment = Enrichment(enrichers)
         self._changes_ids = any(enricher.id_columns for enricher in enrichers)
         self._lookups = LookupBuilder(context.layout.tables)
         self._needs_lookups = context.needs_lookups
@@ -66,26 +68,32 @@ class EnrichmentStep:
 
     def __call__(self, ready: Ready) -> Ready:
         """Return a batch without its duplicates, and with its stateful features and state updates."""
-        prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
+        prepared = ready.prepared
+        keys = ready.prepared.keys
+        are_stale = self._changes_ids
         # Drop duplicates first, so that the enrichers read state only for the remaining examples.
         if (
             keys is not None
             and len(keys.fids)
             and (found := keys.duplicate_mask(self._pull_state_rows)) is not None
         ):
-            prepared, are_stale = drop_examples(prepared, keys.places[found]), True
+            prepared = drop_examples(prepared, keys.places[found])
+            are_stale = True
             prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.subset(np.flatnonzero(~found))
         updates = {} if keys is None else keys.state_updates()
         in_flight = [PendingUpdate(table, update) for table, update in updates.items()]
         state = BatchState(updates)
-        delayed, arrivals = self._delayed, prepared.arrivals
+        delayed = self._delayed
+        arrivals = prepared.arrivals
         if delayed is not None and arrivals is not None:
             dropped, lost = delayed.find_unmatched_labels(prepared, arrivals)
             if len(dropped) or len(lost):
-                prepared, are_stale = _drop_labels(prepared, dropped, lost), True
+                prepared = _drop_labels(prepared, dropped, lost)
+                are_stale = True
         if self._enrichers or arrivals is not None or prepared.seen is not None:
-            batch, seen = prepared.batch, prepared.seen
+            batch = prepared.batch
+            seen = prepared.seen
             enriched = batch
             if seen is not None and seen.batch.size:
                 needs_all = arrivals is not None
@@ -106,7 +114,8 @@ class EnrichmentStep:
                 batch = enricher.with_served_values(batch, records)
             seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
             prepared = replace(prepared, batch=batch, seen=seen)
-        lookups, flat = ready.lookups, ready.flat
+        lookups = ready.lookups
+        flat = ready.flat
         if are_stale:
             lookups = self._lookups.build(prepared.batch) if self._needs_lookups else {}
             flat = None
@@ -157,11 +166,14 @@ class EnrichmentStep:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
         for pending in (pending for batch in self._in_flight for pending in batch.pending):
-            table, later, rule = pending.table, pending.update, pending.rule
+            table = pending.table
+            later = pending.update
+            rule = pending.rule
             if table in wanted and len(order := pending.fid_sort_order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)
                 at = order[np.minimum(at, len(order) - 1)]
-                found, rows = later.fids[at] == wanted[table], pulled[table]
+                found = later.fids[at] == wanted[table]
+                rows = pulled[table]
                 new = later.rows[at[found]]
                 rows[found] = new if rule is None else rule.merge(rows[found], new)
         return pulled

@@ -53,7 +53,9 @@ class ViewCountStep:
     """The step that counts views and clicks for the selection rules, in a supervised job with serve.recommend."""
 
     def __init__(self, client: RoutingClient, exposure: Exposure, item: str) -> None:
-        self._pull, self._exposure, self._item = client.pull, exposure, item
+        self._pull = client.pull
+        self._exposure = exposure
+        self._item = item
 
     def __call__(self, ready: Ready) -> Ready:
         seen = ready.prepared.seen
@@ -74,7 +76,8 @@ def feed_updates(
 ) -> dict[str, StateUpdate]:
     """Return the updates to a feed's own tables, such as view counts. `users` has one ID per record of `seen`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
-    shown, moves = extract_exposures(seen, users, items), {}
+    shown = extract_exposures(seen, users, items)
+    moves = {}
     if guests is not None and len(
         logins := np.flatnonzero((users != guests) & ~is_anonymous(guests))
     ):
@@ -109,10 +112,13 @@ def click_model_step(
     That state may already include the impression's own click, which would leak the label. Such an impression is
     skipped. The prediction is NaN for skipped impressions, and for records that are not impressions.
     """
-    batch, seen, clicks = prepared.batch, prepared.seen, retrieval.clicks
+    batch = prepared.batch
+    seen = prepared.seen
+    clicks = retrieval.clicks
     assert batch.impressions is not None  # noqa: S101  # the caller has a feed
     assert clicks is not None  # noqa: S101
-    labels, inputs = batch.impressions.clicks, batch.impressions.inputs.copy()
+    labels = batch.impressions.clicks
+    inputs = batch.impressions.inputs.copy()
     is_impression = batch.has_effect(Effect.IS_IMPRESSION)
     of_sources = inputs[:, : clicks.scorer_inputs.start]
     is_lacking = is_impression & np.isnan(of_sources).all(axis=1)
@@ -141,18 +147,18 @@ def _recompute_inputs(
     reads: BatchReads,
 ) -> F32:
     """Recompute the click model's inputs for some impressions by repeating retrieval. Unknown inputs are NaN."""
-    users, wanted, times_us = (
-        users[rows],
-        fids_to_values(items[rows]),
-        prepared.batch.event_ts_us[rows],
-    )
+    users = users[rows]
+    wanted = fids_to_values(items[rows])
+    times_us = prepared.batch.event_ts_us[rows]
     slates = prepared.records.slate_starts[rows]
     is_next = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
-    firsts, owners = np.flatnonzero(np.append(True, is_next)), np.append(0, np.cumsum(is_next))
+    firsts = np.flatnonzero(np.append(True, is_next))
+    owners = np.append(0, np.cumsum(is_next))
     places = np.arange(len(rows)) - firsts[owners]
     extra = np.full((len(firsts), places.max() + 1), -1)
     extra[owners, places] = wanted
-    own, pull = users[firsts], reads.pull
+    own = users[firsts]
+    pull = reads.pull
     requests = Requests.from_rows(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
     contexts = context_fids(retrieval.state, prepared.batch)[rows[firsts]]
     reads.prefetch(retrieval.request_keys(requests, pull))

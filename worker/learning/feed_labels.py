@@ -47,7 +47,8 @@ def label_step(
 
     predicted: The click model's prediction for each training example, or NaN if it made none.
     """
-    model, impressions = retrieval.labels, seen.batch.impressions
+    model = retrieval.labels
+    impressions = seen.batch.impressions
     assert model is not None  # noqa: S101  # the caller has a feed with several labels
     assert impressions is not None  # noqa: S101
     labels = impressions.labels
@@ -82,7 +83,8 @@ def _click_probabilities(
     """Predict each impression's click. If its inputs were not logged, use `overall_ctr` adjusted for its position."""
     clicks = retrieval.clicks
     assert clicks is not None  # noqa: S101  # the caller has a feed
-    inputs, positions = impressions.inputs, impressions.positions
+    inputs = impressions.inputs
+    positions = impressions.positions
     return np.where(
         np.isnan(inputs[:, : clicks.scorer_inputs.start]).all(axis=1),
         overall_ctr * position_bias_weights(positions),

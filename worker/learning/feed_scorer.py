@@ -92,7 +92,8 @@ class ScorerTraining:
         Returns their row indices in `prepared.seen`, and a list that holds one batch of these records. Both are empty
         if there is no such record.
         """
-        seen, raw = prepared.seen, prepared.raw
+        seen = prepared.seen
+        raw = prepared.raw
         if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
             return np.empty(0, np.int64), []
         batch = select_rows(seen.batch, rows)

@@ -115,7 +115,8 @@ class FrozenModel:
         found = [shard.copy_weights(most_rows) for shard in self._shards]
         copies = [copy for copy in found if copy is not None]
         if not copies or len(copies) < len(found):
-            self._shards, self._weights = (), None
+            self._shards = ()
+            self._weights = None
             return
         if self._empty is None:
             self._empty = create_empty_tables(copies[0].spec)

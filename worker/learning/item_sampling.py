@@ -35,7 +35,8 @@ class ItemSamplingStep:
 
     def __call__(self, ready: Ready) -> Ready:
         """Return the batch with only the examples to train on, their lookups, and the sampled items."""
-        whole, item = ready.prepared.batch, self._shares.item
+        whole = ready.prepared.batch
+        item = self._shares.item
         if not whole.size:
             return ready
         is_positive = require_labels(whole).reshape(whole.size, -1)[:, 0] > 0
@@ -82,7 +83,8 @@ def _take(batch: Batch, lookups: dict[str, Lookup], rows: I64) -> tuple[Batch, d
 
 def _select_examples(ready: Ready, rows: I64) -> Ready:
     """Return a batch that trains only on `rows`, but still stores the names of all its items."""
-    prepared, sample = ready.prepared, ready.sample
+    prepared = ready.prepared
+    sample = ready.sample
     # If the enrichment has stored names, they already include these.
     ready = ready.with_updates({**id_string_updates(prepared.batch), **ready.state.updates})
     rows = rows[: len(rows) - prepared.replayed]

@@ -87,7 +87,8 @@ class Ready(NamedTuple):
 
     def inputs(self, pulled: PulledWeights) -> Inputs:
         """Return the model's inputs, given the weights that were pulled for `lookups`."""
-        batch, slates = self.prepared.batch, self.prepared.slates
+        batch = self.prepared.batch
+        slates = self.prepared.slates
         return Inputs(
             batch, self.lookups, pulled.rows, pulled.dense, slates=slates, items=self.items
         )
@@ -108,7 +109,8 @@ class BatchOutcome(NamedTuple):
         """Return the outcome, after replacing the examples' training weights with their weights in the metrics."""
         if prepared.counts is not None:
             return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
-        batch, unit = prepared.batch, learned.metrics_unit
+        batch = prepared.batch
+        unit = learned.metrics_unit
         if unit != 1 and batch.weights is not None:
             weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # the quotient must fit float32
             weights /= unit
@@ -188,13 +190,15 @@ class SynchronousLearner:
         self._next_batch = ready
 
     def train_next(self) -> None:
-        ready, self._next_batch = self._next_batch, None
+        ready = self._next_batch
+        self._next_batch = None
         if ready is not None:
             self._settled.append(BatchOutcome.from_result(ready.prepared, self._train_batch(ready)))
             self._in_doubt = None
 
     def collect(self) -> Sequence[BatchOutcome]:
-        settled, self._settled = self._settled, []
+        settled = self._settled
+        self._settled = []
         return settled
 
     def flush(self) -> None:
@@ -236,8 +240,10 @@ class BatchLearner(SynchronousLearner):
         self._client = client
 
     def _train_batch(self, ready: Ready) -> BatchResult:
-        batch, clock = ready.prepared.batch, self._stages.clock
-        began_s, self._stages.at = clock.monotonic_s(), "pull"
+        batch = ready.prepared.batch
+        clock = self._stages.clock
+        began_s = clock.monotonic_s()
+        self._stages.at = "pull"
         pulled = None
         if batch.size == 0:
             step = empty_step(batch)
@@ -245,7 +251,8 @@ class BatchLearner(SynchronousLearner):
         else:
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = self._client.begin_pull(fids, dense=self._dense).result()
-            pulled_s, self._stages.at = clock.monotonic_s(), "compute"
+            pulled_s = clock.monotonic_s()
+            self._stages.at = "compute"
             step = compute_step(self._model, ready.inputs(pulled))
             computed_s = clock.monotonic_s()
         self._stages.at = "push"

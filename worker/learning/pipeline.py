@@ -127,7 +127,8 @@ class PipelinedLearner(CloseOnExit):
     def collect(self) -> list[BatchOutcome]:
         """Return the newly acknowledged outcomes in order. Once none remain, raise any pending error."""
         with self._changed:
-            settled, self._settled = self._settled, []
+            settled = self._settled
+            self._settled = []
             if not settled:
                 self._raise_failure()
             return settled
@@ -141,7 +142,8 @@ class PipelinedLearner(CloseOnExit):
         """Stop calling the shards. Return the uncollected batch results as (acknowledged, unacknowledged)."""
         with self._changed:
             self._closed = True
-            settled, self._settled = self._settled, []
+            settled = self._settled
+            self._settled = []
             doubtful = [
                 BatchOutcome.from_result(flight.ready.prepared, step.to_result(applied=True))
                 for flight, step in self._in_flight

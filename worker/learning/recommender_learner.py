@@ -68,9 +68,11 @@ class PushPlanner:
 
     def __init__(self, model: RecommenderCore, context: StepContext) -> None:
         """Create the planner, which uses `model` exclusively."""
-        client, enrichers = context.client, context.enrichers
+        client = context.client
+        enrichers = context.enrichers
         self._stages = context.stages
-        self._options, self._retrieval = model.options, model.retrieval
+        self._options = model.options
+        self._retrieval = model.retrieval
         self._slots = {
             table: [field.slot for field in model.layout.fields if field.table == table]
             for table in model.layout.tables
@@ -80,7 +82,8 @@ class PushPlanner:
             from trilith.worker.learning.feed_scorer import ScorerTraining
 
             self._scorer = ScorerTraining(model.scorer, model.retrieval.clicks, client, enrichers)
-        self._client, self._k = client, context.top_k
+        self._client = client
+        self._k = context.top_k
         self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._unlisted: set[bytes] = set()
@@ -91,7 +94,8 @@ class PushPlanner:
         With model.catalog_only, the item's name is also left out of the push. Servers do not recommend an item without
         a name, but its events still update the model.
         """
-        prepared, options = ready.prepared, self._options
+        prepared = ready.prepared
+        options = self._options
         batch = prepared.batch
         if not (options.catalog_only or options.has_catalog) or batch.names is None:
             return ready
@@ -114,7 +118,8 @@ class PushPlanner:
             if options.catalog_only
             else "may now be recommended; if that is wrong, withdraw it, and set model.catalog_only"
         )
-        unlisted, notes = batch.names.subset(others[~is_listed]), [*prepared.notes]
+        unlisted = batch.names.subset(others[~is_listed])
+        notes = [*prepared.notes]
         for text in unlisted.texts[: _MOST_UNLISTED - len(self._unlisted)]:
             self._unlisted.add(text)
             name = text.decode(errors="replace")[:100]
@@ -173,7 +178,9 @@ class PushPlanner:
         yield from self._retrieval.batch_keys(users, items)
 
     def _plan_step(self, prepared: PreparedBatch) -> PlannedPush:
-        batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
+        batch = prepared.batch
+        seen = prepared.seen
+        retrieval = self._retrieval
         reads = BatchReads(self._client, is_remote=self._is_remote)
         pulled = reads.prefetch(self._known_keys(prepared), dense="small")
         step = replace(
@@ -219,7 +226,8 @@ class PushPlanner:
 
     def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
         """Return each record's user ID, guest ID and item ID. The guest IDs are None unless model.guest is set."""
-        columns, options = batch.columns, self._options
+        columns = batch.columns
+        options = self._options
         guests = None if options.guest is None else columns[options.guest].fids
         return columns[options.user].fids, guests, columns[options.item].fids
 
@@ -243,7 +251,8 @@ class PushPlanner:
         )
         if guests is not None:
             others.append(logins := login_changes(state, batch, users, guests, items, pull))
-            users, pull = logins.owners, logins.wrap_pull(pull)
+            users = logins.owners
+            pull = logins.wrap_pull(pull)
         changes = compute_batch_changes(self._retrieval, batch, users, items, sampled, pull)
         updates = changes.updates
         for other in others:
@@ -285,20 +294,24 @@ class PushPlanner:
     ) -> RetrievalSample:
         """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
-        retrieval, wanted = self._retrieval, changes.wanted
+        retrieval = self._retrieval
+        wanted = changes.wanted
         contexts = context_fids(retrieval.state, batch)[changes.rows]
         requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
         found = retrieval.retrieve(requests, self._k, pull)
-        listed, targets = found.listed, np.full(len(requests), -1)
+        listed = found.listed
+        targets = np.full(len(requests), -1)
         hits = np.flatnonzero(listed.items == wanted[listed.requests])
         targets[listed.requests[hits]] = hits
-        weights, own = batch.labels[changes.rows], changes.are_tests
+        weights = batch.labels[changes.rows]
+        own = changes.are_tests
         scores = retrieval.ranker.train(dense[RANKER], found.x, listed.offsets, targets, weights)
         if retrieval.clicks is not None and batch.impressions is not None:
             scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
             # Leave impressions out of the top-k metrics: the feed chose their items, which would inflate the hit rate.
             own = own & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
-        top, popular = self._model_top_k(found, scores), self._popular_top_k(found, targets)
+        top = self._model_top_k(found, scores)
+        popular = self._popular_top_k(found, targets)
         rows = changes.rows[own]
         return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
 
@@ -308,7 +321,8 @@ class PushPlanner:
         Popularity is counted with several half-lives. This method uses the one with the most hits so far. A half-life
         scores a hit if its top k contains a request's target item. The method then adds this batch's hits.
         """
-        shares, offsets = found.popularity, found.listed.offsets
+        shares = found.popularity
+        offsets = found.listed.offsets
         top = self._model_top_k(found, shares[self._popular_hits.argmax()])
         if (is_found := targets >= 0).any():
             wanted = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
@@ -319,7 +333,8 @@ class PushPlanner:
 
     def _model_top_k(self, found: RetrievedCandidates, scores: F32) -> U64:
         """Return the feature IDs of each request's k candidates with the highest scores, padded with 0."""
-        listed, k = found.listed, self._k
+        listed = found.listed
+        k = self._k
         lengths = np.diff(listed.offsets)
         padded = np.full((len(lengths), max(int(lengths.max()), k + 1)), np.inf, np.float32)
         padded[np.arange(padded.shape[1]) < lengths[:, None]] = -scores

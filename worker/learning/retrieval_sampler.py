@@ -97,7 +97,8 @@ class SeenItems:
     """
 
     def __init__(self, k: int, most: int = _MOST_ITEMS) -> None:
-        self._k, self._max_items = k, most
+        self._k = k
+        self._max_items = most
         self._lookups = LookupBuilder({})
         self._fids: U64 = np.empty(0, np.uint64)
         self._counts: F64 = np.empty((len(_HALF_LIVES), 0))
@@ -151,8 +152,10 @@ class SeenItems:
         if len(fids) > self._max_items:
             # Among equal counts, the newest items stay.
             kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._max_items :])
-            fids, counts = fids[kept], counts[:, kept]
-        self._fids, self._counts = fids, counts
+            fids = fids[kept]
+            counts = counts[:, kept]
+        self._fids = fids
+        self._counts = counts
 
 
 def _top_k_indices(counts: F64, k: int) -> I64:
@@ -169,10 +172,12 @@ class RetrievalSampler:
     """
 
     def __init__(self, recommender: Recommends, k: int) -> None:
-        self._recommender, self._k = recommender, k
+        self._recommender = recommender
+        self._k = k
         self._items = SeenItems(k)
         self._budget = _OF_TOWERS if recommender.has_towers else _ESTIMATED
-        self._examples, self._spent = 0, 0.0
+        self._examples = 0
+        self._spent = 0.0
         # The number of positive examples since the last sample. The next sample stands for all of them in the metrics.
         self._events = 0
 
@@ -188,7 +193,8 @@ class RetrievalSampler:
 
         Returns None if the batch has no positive example, or if the CPU budget is used up.
         """
-        batch, size = prepared.batch, prepared.batch.size - prepared.replayed
+        batch = prepared.batch
+        size = prepared.batch.size - prepared.replayed
         for fids in () if prepared.updates is None else prepared.updates.items.values():
             self._items.add(fids, np.zeros(len(fids), np.bool_))
         if not size or batch.labels is None:
@@ -221,7 +227,8 @@ class RetrievalSampler:
 
     def _requests_within_budget(self) -> int:
         """Return the size of the next sample of examples, or 0 if the CPU budget does not cover a whole sample yet."""
-        budget, of_items = self._budget, self._round_cost
+        budget = self._budget
+        of_items = self._round_cost
         requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
         allowance = budget.allowance * math.sqrt(min(self._examples, budget.first_examples))
         left = budget.share * self._examples + allowance - self._spent
@@ -230,14 +237,16 @@ class RetrievalSampler:
     def _run_sample_requests(
         self, prepared: PreparedBatch, client: RoutingClient, rows: I64, requests: int
     ) -> RetrievalSample:
-        batch, items = prepared.batch, self._items.fids()
+        batch = prepared.batch
+        items = self._items.fids()
         if len(rows) > requests:
             rows = rows[(2 * np.arange(requests) + 1) * len(rows) // (2 * requests)]
         found = _Recommendations(
             *self._recommender.recommend(client, batch, prepared.slates, rows, items, self._k)
         )
         self._spent += self._round_cost + self._request_cost * len(rows)
-        weight, self._events = self._events / len(rows), 0
+        weight = self._events / len(rows)
+        self._events = 0
         wanted = batch.columns[self._recommender.item].fids[rows]
         popular = self._items.most_popular(found.items, found.excluded)
         # Leave out an event if its item is excluded for its user, because no model could recommend that item.

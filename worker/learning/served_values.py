@@ -59,7 +59,8 @@ class ServedValues:
         offsets: The ascending offsets of the examples' records.
         """
         for first in range(span.begin - span.begin % SEGMENT_RECORDS, span.end, SEGMENT_RECORDS):
-            begin, end = max(span.begin, first), min(span.end, first + SEGMENT_RECORDS)
+            begin = max(span.begin, first)
+            end = min(span.end, first + SEGMENT_RECORDS)
             own = slice(*np.searchsorted(offsets, (begin, end)).tolist())
             file = self._segment_path(span.partition, first // SEGMENT_RECORDS)
             if not file.parent.exists():
@@ -91,7 +92,9 @@ class ServedValues:
     ) -> Batch:
         """Return the batch with the saved values in `rows`. `items` is each row's index in its record."""
         assert batch.served is not None  # noqa: S101  # the caller has allocated it
-        served, dense, columns = batch.served.copy(), batch.dense.copy(), dict(batch.columns)
+        served = batch.served.copy()
+        dense = batch.dense.copy()
+        columns = dict(batch.columns)
         for own, records, words in self._iter_segments(partition, offsets):
             starts = words[records] + items[own] * self._width
             found = words[starts[:, None] + np.arange(self._width)]
@@ -113,7 +116,8 @@ class ServedValues:
         served = rows[:, self._served].view(np.float32)
         served[:] = batch.served.reshape(served.shape)
         rows[:, self._dense].view(np.float32)[:] = batch.dense[:, : self._numbers]
-        parts, at = [rows.reshape(-1)], at + rows.size
+        parts = [rows.reshape(-1)]
+        at = at + rows.size
         for name, place in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
             column = batch.columns[name]
             rows[:, place] = at + 2 * (np.cumsum(column.lengths) - column.lengths)

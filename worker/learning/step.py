@@ -234,7 +234,8 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
     batch = inputs.batch
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)
     order = np.argsort(-largest, kind="stable")
-    too_few, enough = 0, batch.size // 2
+    too_few = 0
+    enough = batch.size // 2
     if not enough or _try_step_without_rows(model, inputs, order[:enough]) is None:
         return empty_step(batch).without_gradients(reason)
     while enough - too_few > 1:
@@ -266,7 +267,8 @@ def _step_excluding_rows(
     model: Pipeline, inputs: Inputs, left_out: I64 | None = None
 ) -> TrainingStep | None:
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
-    loss, slates = model.loss, inputs.slates
+    loss = model.loss
+    slates = inputs.slates
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, items=inputs.items)
@@ -326,10 +328,8 @@ def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
     if batch.names is None or not len(known := np.sort(batch.names.fids)):
         return {}
     times_s = (np.maximum(batch.event_ts_us, 0) // 1_000_000).astype(np.uint32)
-    latest_s, slots = (
-        np.zeros(len(known), np.uint32),
-        {*(known >> np.uint64(IDENTITY_BITS)).tolist()},
-    )
+    latest_s = np.zeros(len(known), np.uint32)
+    slots = {*(known >> np.uint64(IDENTITY_BITS)).tolist()}
     for column in batch.columns.values():
         if column.offsets is None and batch.size and int(column.fids[0]) >> IDENTITY_BITS in slots:
             at = np.searchsorted(known[:-1], column.fids)

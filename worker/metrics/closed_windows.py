@@ -89,7 +89,8 @@ class ClosedWindows:
             columns = {n: np.concatenate([v, other.columns[n]]) for n, v in self.columns.items()}
             return ClosedWindows(self.of_numbers, numbers, columns)
         numbers = sorted_union(self.numbers, other.numbers)
-        own, others = self._reindex_columns(numbers), other._reindex_columns(numbers)
+        own = self._reindex_columns(numbers)
+        others = other._reindex_columns(numbers)
         if self.of_numbers:
             return ClosedWindows(
                 of_numbers=True,
@@ -101,7 +102,8 @@ class ClosedWindows:
     def _reindex_columns(self, numbers: I64) -> Columns:
         if len(numbers) == len(self):
             return self.columns
-        places, spread = numbers.searchsorted(self.numbers), {}
+        places = numbers.searchsorted(self.numbers)
+        spread = {}
         for name, values in self.columns.items():
             empty = np.nan if name in _MAYBE_UNKNOWN else 0
             spread[name] = np.full(len(numbers), empty, values.dtype)
@@ -109,7 +111,8 @@ class ClosedWindows:
         return spread
 
     def to_dict(self) -> dict[str, bytes]:
-        state, columns = {"closed": self.numbers.astype("<i8").tobytes()}, self.columns
+        state = {"closed": self.numbers.astype("<i8").tobytes()}
+        columns = self.columns
         if self.of_numbers:
             return {**state, "sums": np.stack([*columns.values()], 1).astype("<f8").tobytes()}
         is_wide = _is_weighted(columns) or any(
@@ -165,7 +168,8 @@ def check_ascending(numbers: I64) -> None:
 
 
 def _add_columns(own: Columns, other: Columns) -> Columns:
-    is_own, is_other = other["examples"] == 0, own["examples"] == 0
+    is_own = other["examples"] == 0
+    is_other = own["examples"] == 0
     unknown: dict[str, Any] = {"auc": _mean_auc(own, other), "auc_error": np.nan}
     return {
         name: np.where(is_own, values, np.where(is_other, other[name], unknown[name]))

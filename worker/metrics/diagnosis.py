@@ -44,7 +44,8 @@ def diagnose_underperformance(
     metrics: ProgressiveMetrics, skew: WorkerSkew, setup: TrainingSetup
 ) -> Underperformance | None:
     """Return a report if the model's loss has stayed above the base-rate baseline, else None."""
-    total, recent = metrics.totals(), []
+    total = metrics.totals()
+    recent = []
     if metrics.spec.is_ranked:
         if total.examples < _LEAST_EXAMPLES or judge_vs_random_order(metrics).good is not False:
             return None
@@ -60,7 +61,8 @@ def diagnose_underperformance(
     # If there are too few windows, as in a stream without event times, use the total.
     found = combine_summaries(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
-    share, is_floored = found.share_of_baseline, metrics.shrunk > total.examples / 2
+    share = found.share_of_baseline
+    is_floored = metrics.shrunk > total.examples / 2
     if found.examples < _LEAST_EXAMPLES or share is None or (share <= 1 and not is_floored):
         return None
     text = f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples"

@@ -66,7 +66,8 @@ class Earnings:
 
     def __init__(self, spec: LoopSpec) -> None:
         self.spec = spec
-        self.catalog, self.reach = DistinctCount(), Reach()
+        self.catalog = DistinctCount()
+        self.reach = Reach()
         self.arms = ArmOutcomes()
         self._periods: dict[int, Traffic] = {}  # keyed by start time in Unix seconds, oldest first
         self._seen_keys = self._saved_keys = np.zeros(0, np.uint64)
@@ -138,7 +139,8 @@ class Earnings:
         items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
-        items, period = items[is_ranked], period[is_ranked]
+        items = items[is_ranked]
+        period = period[is_ranked]
         firsts = [items[period == number] for number in range(len(sums))]
         return [
             combine_traffic([Traffic(totals, own, np.ones(len(own)), by_name)], _MOST_ITEMS)
@@ -173,7 +175,8 @@ class Earnings:
         return list(starts.tolist())
 
     def _add_periods(self, periods: Iterable[tuple[int, Traffic]]) -> None:
-        every, parts = [*self._periods.items(), *periods], defaultdict(list)
+        every = [*self._periods.items(), *periods]
+        parts = defaultdict(list)
         for start, (_, period) in zip(
             self._period_starts([at for at, _ in every]), every, strict=True
         ):
@@ -204,12 +207,14 @@ class Earnings:
         The result goes back until it covers _RECENT_REQUESTS requests, _RECENT_S seconds and `clicks` clicks.
         """
         periods = self.periods(pending_s)
-        requests, found = 0, []
+        requests = 0
+        found = []
         for start, period in reversed(periods):
             if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
                 break
             found.append(period)
-            requests, clicks = requests + period.requests, clicks - period.clicks
+            requests = requests + period.requests
+            clicks = clicks - period.clicks
         return combine_traffic(found)
 
     def lift(self, *, is_recent: bool) -> Lift | None:
@@ -217,7 +222,8 @@ class Earnings:
 
         A job that ranks by value may give up clicks on purpose, so its gain is in value. Other jobs compare clicks.
         """
-        counted, pending_s = self.recent if is_recent else self.total, self.spec.value_pending_s
+        counted = self.recent if is_recent else self.total
+        pending_s = self.spec.value_pending_s
         if any(label.weight for label in self.spec.labels):
             return counted(pending_s).value_lift(self.spec.value_weights)
         # Include requests whose clicks may still arrive only if they are the majority. The job is then so new that an
@@ -227,7 +233,8 @@ class Earnings:
 
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
-        total, items = self.total(), float(round(self.catalog.estimate()))
+        total = self.total()
+        items = float(round(self.catalog.estimate()))
         found: dict[str, float | None] = {}
         for prefix, clicked, shown in (
             ("loop", self.total(self.spec.pending_s), total),

@@ -134,7 +134,8 @@ class FrozenSums:
     def __init__(self, saved: bytes | None = None) -> None:
         values = np.zeros(8) if saved is None else np.frombuffer(saved).copy()
         keys, predictions = values[8:].reshape(2, -1)
-        self._sums, self.constant = values[:7], values[7:8].item()
+        self._sums = values[:7]
+        self.constant = values[7:8].item()
         self.pending = dict(zip(keys.view(np.int64).tolist(), predictions.tolist(), strict=True))
 
     def score(
@@ -155,12 +156,14 @@ class FrozenSums:
             return
         frozen = [self.pending.pop(key, np.nan) for key in keys]
         scores = np.array([frozen, live, np.full(len(keys), self.constant)])
-        errors, copies = np.abs(scores - labels), 1.0
+        errors = np.abs(scores - labels)
+        copies = 1.0
         if slates is not None:
             labels = np.where(np.isnan(frozen), np.nan, labels)
             errors = np.array([ranking_errors(row, labels, slates) for row in scores])
         is_known = np.isfinite(errors).all(axis=0) & (weights > 0)
-        errors, weights = errors[:, is_known], weights[is_known]
+        errors = errors[:, is_known]
+        weights = weights[is_known]
         if slates is None:
             errors = errors**2 if of_numbers else -np.log((1 - errors).clip(1e-7))
         else:  # the examples of a slate share one error, which widens the margins

@@ -38,7 +38,8 @@ def student_t_quantile(level: float, freedom: int) -> float:
 
     Uses the expansion around the normal distribution (Abramowitz and Stegun 26.7.5).
     """
-    z, n = NormalDist().inv_cdf(0.5 + level / 2), float(freedom)
+    z = NormalDist().inv_cdf(0.5 + level / 2)
+    n = float(freedom)
     terms = (
         z,
         (z**3 + z) / 4 / n,

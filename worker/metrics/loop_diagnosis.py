@@ -52,8 +52,11 @@ def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
     """Return the symptoms of an unhealthy closed loop with their likely cause, or None."""
     if earnings is None:
         return None
-    recent, lift, found = earnings.recent(), current_lift(earnings), []
-    explores, items = recent.sums[0, EXPLORED].any(), round(earnings.catalog.estimate())
+    recent = earnings.recent()
+    lift = current_lift(earnings)
+    found = []
+    explores = recent.sums[0, EXPLORED].any()
+    items = round(earnings.catalog.estimate())
     if (lift is None or lift.low <= 0) and _has_diversity_collapsed(
         recent, items, explores=bool(explores)
     ):
@@ -79,13 +82,15 @@ def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
 
 def current_lift(earnings: Earnings) -> Lift | None:
     """Return the lift over all traffic, or that of recent traffic if their intervals do not overlap."""
-    total, recent = earnings.lift(is_recent=False), earnings.lift(is_recent=True)
+    total = earnings.lift(is_recent=False)
+    recent = earnings.lift(is_recent=True)
     has_changed = total and recent and (recent.high < total.low or recent.low > total.high)
     return recent if has_changed else total
 
 
 def _has_diversity_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
-    share, effective = recent.top_item_share, recent.effective_items
+    share = recent.top_item_share
+    effective = recent.effective_items
     if (
         not share
         or not effective
@@ -110,7 +115,9 @@ def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
 
 def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
     """Return whether a loop is good, and why. Only a measured lift makes it good."""
-    recent, lift, metrics = earnings.recent(), current_lift(earnings), earnings.metrics()
+    recent = earnings.recent()
+    lift = current_lift(earnings)
+    metrics = earnings.metrics()
     text = "The loop's requests still await their labels."
     if (value := metrics.get("loop_recent_value_per_request")) is not None:
         text = f"The loop earns a value of {value:,.4g} per request."

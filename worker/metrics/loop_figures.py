@@ -30,7 +30,8 @@ def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, 
     if pending := metrics.get("loop_pending_requests"):
         found.append(("pending requests", f"{pending:,.0f}", "await a late label"))
     if (lift := metrics.get("loop_lift")) is not None:
-        low, high = metrics["loop_lift_low"], metrics["loop_lift_high"]
+        low = metrics["loop_lift_low"]
+        high = metrics["loop_lift_high"]
         note = f"overall; 95% interval {low:+.0%} to {high:+.0%}"
         found.append(("lift over random", f"{lift:+.0%}", note))
     elif "loop_lift" in metrics:

@@ -74,7 +74,8 @@ class NumberSums:
         weight = np.ones(len(labels)) if weights is None else weights / WEIGHT_ONE
         errors = predictions - labels
         amounts = (labels >= 0) & (predictions >= 0)
-        y, mean = np.where(amounts, labels, 0.0), np.where(amounts, predictions, 0.0)
+        y = np.where(amounts, labels, 0.0)
+        mean = np.where(amounts, predictions, 0.0)
         entropy = y * np.log(np.maximum(y, _LEAST))
         deviance = 2 * (entropy - y * np.log(np.maximum(mean, _LEAST)) - (y - mean))
         found = np.stack(

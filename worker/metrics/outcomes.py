@@ -35,7 +35,8 @@ def realized_labels(
     records: pa.RecordBatch, labels: Sequence[LoopLabel], is_example: Bool, is_correction: Bool
 ) -> dict[str, F64]:
     """Return what each record adds to each label: 0 if it is missing or invalid, or if its condition is not met."""
-    columns, realized = [], {}
+    columns = []
+    realized = {}
     for label in labels:
         if label.positive_if is not None and label.column in records.schema.names:
             numbers = binary_labels(records[label.column], label.positive_if)[0]

@@ -170,7 +170,8 @@ class Popularity:
         places = self._find_or_add_rows(keys)
         has_room = places >= 0
         if not has_room.all():
-            places, rows = places[has_room], rows[has_room]
+            places = places[has_room]
+            rows = rows[has_room]
         own = self._rows.take(places, axis=0)
         add_counters(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
         # Viewing each row as one item makes the copy several times faster.

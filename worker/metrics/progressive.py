@@ -146,7 +146,8 @@ class ProgressiveMetrics:
         logits: F64
         positive: Any  # the label's value, for numeric labels
         if self.spec.of_numbers:
-            logits, positive = probabilities.astype(np.float64), labels.astype(np.float64)
+            logits = probabilities.astype(np.float64)
+            positive = labels.astype(np.float64)
             good = np.isfinite(logits) & np.isfinite(positive)
         else:
             logits = clipped_logits(probabilities)
@@ -162,7 +163,9 @@ class ProgressiveMetrics:
             everything = bool(good.all())
             units = units[good]
         if not everything:
-            logits, positive, event_ts_us = logits[good], positive[good], event_ts_us[good]
+            logits = logits[good]
+            positive = positive[good]
+            event_ts_us = event_ts_us[good]
         encoded = {}
         for name in self.spec.columns:
             if groups is None or name not in groups:
@@ -182,7 +185,8 @@ class ProgressiveMetrics:
             column = self.spec.impression_column
             keys = slates.astype(np.uint64) if column is None else impression_keys(*encoded[column])
             plain = None
-            scores, clicked = probabilities[good], positive
+            scores = probabilities[good]
+            clicked = positive
             if self.spec.of_numbers:
                 scores = np.nan_to_num(slate_ranks(scores, slates))
                 clicked = is_relevant(positive, slates)
@@ -222,10 +226,8 @@ class ProgressiveMetrics:
             units = None if units is None else units[good]
             windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
             if self._ranking is not None and slates is not None:
-                keys, numbers = (
-                    slates[good].astype(np.uint64),
-                    event_ts_us[good] // windows.window_us,
-                )
+                keys = slates[good].astype(np.uint64)
+                numbers = event_ts_us[good] // windows.window_us
                 self._training_ranking.update(keys, at_training[good], labels[good] == 1.0, numbers)
 
     def _ensure_training_windows(self) -> EventTimeWindows | None:
@@ -280,7 +282,8 @@ class ProgressiveMetrics:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
-        total, latest = self._ranking.total(), self._ranking.second_half_summary()
+        total = self._ranking.total()
+        latest = self._ranking.second_half_summary()
         found = list(zip(RULES, self._popularity.aucs(), total.others, strict=True))
         if found[0][1] is None:
             return None

@@ -198,7 +198,8 @@ class RankingMetrics:
         self._settled = (
             self._current_sums().merged_with(other._current_sums()).last_windows(self._max_windows)
         )
-        self._pending, self._all = _empty_examples(self._others), None
+        self._pending = _empty_examples(self._others)
+        self._all = None
 
     def to_dict(self) -> dict[str, Any]:
         total, numbers, by_window = self._settled

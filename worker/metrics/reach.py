@@ -114,7 +114,9 @@ class Reach:
         """Return the metrics as loop_NAME. There are none unless records had the columns."""
         if not self:
             return {}
-        size, shown, waits = self._latest[1], len(self._shown) / self._limit, self._waits[:, 2]
+        size = self._latest[1]
+        shown = len(self._shown) / self._limit
+        waits = self._waits[:, 2]
         waits = waits[self._waits[:, 1] - waits >= self.live_since_s]
         found: dict[str, float | None] = {"loop_catalog_items": size}
         found["loop_coverage"] = min(shown / size, 1.0) if shown else None

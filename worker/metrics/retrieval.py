@@ -119,7 +119,9 @@ class RetrievalMetrics:
     """Mergeable top-k metrics, in total and for the latest `keep` event-time windows. Not thread-safe."""
 
     def __init__(self, k: int, window_us: int | None, keep: int) -> None:
-        self.k, self._window_us, self._max_windows = k, window_us, keep
+        self.k = k
+        self._window_us = window_us
+        self._max_windows = keep
         self._gains = 1 / np.log2(np.arange(k) + 2)
         self._total: F64 = np.zeros(_WIDTH)
         self._windows: dict[int, F64] = {}
@@ -163,7 +165,8 @@ class RetrievalMetrics:
 
         Windows that end by the event time `since_s` are left out.
         """
-        numbers, requests = sorted(self._windows)[:-1], 0.0
+        numbers = sorted(self._windows)[:-1]
+        requests = 0.0
         numbers = [n for n in numbers if (n + 1) * (self._window_us or 0) > since_s * 1e6]
         first = len(numbers)
         while first and requests < _LEAST_RECENT:
@@ -173,7 +176,9 @@ class RetrievalMetrics:
 
     def second_half_summary(self) -> RetrievalSummary | None:
         """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
-        found, events, total = [], 0.0, _Sums(*self._total)
+        found = []
+        events = 0.0
+        total = _Sums(*self._total)
         for number in sorted(self._windows, reverse=True):
             if events >= total.events / 2:
                 break
@@ -244,7 +249,8 @@ class RetrievalMetrics:
         sums = _Sums(*sum(parts, np.zeros(_WIDTH)).tolist())
         if not sums.events > 0:
             return RetrievalSummary(self.k)
-        own, popular = sums.hits / sums.events, sums.popular_hits / sums.events
+        own = sums.hits / sums.events
+        popular = sums.popular_hits / sums.events
         # Few batches say little about their variance, so that of independent requests is the minimum.
         size = sums.events**2 / sums.squared_weights
         smoothed = (own * size + 2) / (size + 4)
@@ -270,7 +276,8 @@ class RetrievalMetrics:
 def _batch_sums(own: F64, popular: F64, weight: float) -> F64:
     """Return the _Sums of one batch, given each request's discounted gain for the model and the baseline."""
     events = weight * len(own)
-    hits, popular_hits = weight * np.count_nonzero(own), weight * np.count_nonzero(popular)
+    hits = weight * np.count_nonzero(own)
+    popular_hits = weight * np.count_nonzero(popular)
     apart = hits - popular_hits
     return np.array(
         [

@@ -30,7 +30,8 @@ class RunningRate:
 
     def __init__(self, saved: bytes | None = None) -> None:
         values = np.zeros(33) if saved is None else np.frombuffer(saved).reshape(33).copy()
-        self._state, self._sums = values[:25], values[25:]
+        self._state = values[:25]
+        self._sums = values[25:]
 
     def add(self, predictions: F32, labels: F32, weights: F32, slates: I64, binary: bool) -> None:
         """Add valid examples with positive weights, in stream order. All arrays have shape [n]."""

@@ -10,10 +10,12 @@ from trilith.base.arrays import F32, F64, I64, Bool
 
 def slate_ranks(scores: F32, slates: I64) -> F32:
     """Return each score's rank in its slate, between 0 and 1. It is NaN for an unknown or a slate's only score."""
-    slates, is_known = renumber_slates(slates), ~np.isnan(scores)
+    slates = renumber_slates(slates)
+    is_known = ~np.isnan(scores)
     lowest = slates * len(scores)
     keys = lowest + np.unique(scores, return_inverse=True)[1]
-    search, sizes = np.sort(keys).searchsorted, np.bincount(slates, is_known)[slates]
+    search = np.sort(keys).searchsorted
+    sizes = np.bincount(slates, is_known)[slates]
     below = (search(keys) + search(keys, "right")) / 2 - search(lowest)
     return (below / np.where(is_known & (sizes > 1), sizes, np.nan)).astype(np.float32)
 

@@ -177,8 +177,10 @@ class ScoreSums:
         error: float | None = 0.0
         if auc is None:
             auc, error = binned_auc(negatives, positives)
-        examples, positive = int(self.examples[row]), int(positives.sum())
-        losses, predictions = int(self._losses[row]), int(self._predictions[row])
+        examples = int(self.examples[row])
+        positive = int(positives.sum())
+        losses = int(self._losses[row])
+        predictions = int(self._predictions[row])
         if self._weighted is None:
             weights = examples * WEIGHT_ONE, positive * WEIGHT_ONE
             return SettledSums(examples, positive, losses, predictions, auc, error, *weights)

@@ -85,7 +85,8 @@ class Traffic(NamedTuple):
     def lift(self) -> Lift | None:
         """The lift by the delta method on its logarithm, or None if there is too little random traffic."""
         requests, clicks = self.sums[:, :UNASSIGNED]
-        n, total = requests.sum(axis=1), clicks.sum(axis=1)
+        n = requests.sum(axis=1)
+        total = clicks.sum(axis=1)
         has_clicks = np.count_nonzero(clicks[RANDOM] > 0) >= GROUPS / 4 and total[RANDOM] > 0
         if n.min() < _LEAST_REQUESTS or not has_clicks or total[POLICY] < 0:
             return None
@@ -103,7 +104,8 @@ class Traffic(NamedTuple):
         if not weights.keys() <= self.labels.keys():
             return None
         requests, values = weighted_sums(self.labels, weights)[:, :UNASSIGNED]
-        n, total = requests.sum(axis=1), values.sum(axis=1)
+        n = requests.sum(axis=1)
+        total = values.sum(axis=1)
         if (
             n.min() < _LEAST_REQUESTS
             or np.count_nonzero(values[RANDOM]) < GROUPS / 4

@@ -77,7 +77,8 @@ def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     first.
     """
     wanted = sum(window.metrics.examples for window in windows) / 2
-    first, found = len(windows), 0
+    first = len(windows)
+    found = 0
     while first > 0 and (found < wanted or not found):
         first -= 1
         found += windows[first].metrics.examples
@@ -86,7 +87,8 @@ def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
 
 def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     """Judge whether a model beats the constant and the running base rate by more than the sampling error."""
-    total, latest = metrics.totals(), recent_metrics(metrics.windows())
+    total = metrics.totals()
+    latest = recent_metrics(metrics.windows())
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
     if total.share_of_baseline is None:
@@ -117,13 +119,12 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
         return Verdict(False, text + notes)
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
     is_known = count >= min(total.examples, _LEAST_COMPARED)
-    gain, compared = base_loss - loss, _loss_comparison(total)
+    gain = base_loss - loss
+    compared = _loss_comparison(total)
     is_closer = other - own < gain if is_good else abs(other - own) <= margin < -gain
     if is_closer and is_known and not metrics.served:
-        gain, compared = (
-            other - own,
-            f"{_loss_comparison(total, (own, other))} for a running average",
-        )
+        gain = other - own
+        compared = f"{_loss_comparison(total, (own, other))} for a running average"
     of = "" if total.errors is None else " in squared error"
     compared += f" (gain{of} {gain:.3g} ± {margin:.2g})" if is_known else ""
     if is_known and (gain if is_good else -gain) <= margin:
@@ -140,24 +141,34 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
 
 def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
     """Estimate to second order the loss that a model adds by following its last labels, unless they are the newest."""
-    total, windows = metrics.totals(), metrics.windows()
+    total = metrics.totals()
+    windows = metrics.windows()
     if metrics.spec.loop or not (metrics.spec.unordered or 2 * metrics.late > total.examples):
         return 0.0
     peers = windows[-1].metrics if windows and metrics.spec.unordered == "ties" else total
-    shift, mean = metrics.running.final_shift(peers.click_rate or 0.0), total.click_rate or 0.0
+    shift = metrics.running.final_shift(peers.click_rate or 0.0)
+    mean = total.click_rate or 0.0
     return shift**2 / (1 if metrics.spec.of_numbers else 2 * mean * (1 - mean))
 
 
 def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     """Judge a model whose scores are not calibrated by its GAUC, or by its AUC if it has no slates."""
-    total, ranking = metrics.totals(), metrics.ranking()
-    name, auc, count = "AUC", total.auc, min(total.positives, total.examples - total.positives)
+    total = metrics.totals()
+    ranking = metrics.ranking()
+    name = "AUC"
+    auc = total.auc
+    count = min(total.positives, total.examples - total.positives)
     if ranking is not None and ranking.mixed:
-        name, auc, count = "GAUC", ranking.gauc, ranking.mixed
+        name = "GAUC"
+        auc = ranking.gauc
+        count = ranking.mixed
         if (half := metrics.recent_ranking()) is not None:
-            name, auc, count = "over the latest half, GAUC", half.gauc, half.mixed
+            name = "over the latest half, GAUC"
+            auc = half.gauc
+            count = half.mixed
     elif (latest := recent_metrics(metrics.windows())) is not None and latest.auc is not None:
-        name, auc = "over the latest half, AUC", latest.auc
+        name = "over the latest half, AUC"
+        auc = latest.auc
         count = min(latest.positives, latest.examples - latest.positives)
     note = "The module's loss() does not calibrate its scores, so only their order is judged."
     if auc is None:
@@ -173,13 +184,15 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
 
 def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
     """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain."""
-    total, better = metrics.totals(), f"Better than {comparison}"
+    total = metrics.totals()
+    better = f"Better than {comparison}"
     if metrics.served_share > 0.5:  # served predictions could not see their neighbors' labels
         return Verdict(True, better)
     if (check := metrics.frozen_sums.summary()) is None:
         note = " No frozen model has checked this gain, so test the model on later rows."
         return Verdict(True, better + note if metrics.spec.checks_frozen else better)
-    kept, lost = check.constant_loss - check.frozen_loss, check.frozen_loss - check.live_loss
+    kept = check.constant_loss - check.frozen_loss
+    lost = check.frozen_loss - check.live_loss
     disagrees = lost > max(check.live_margin, _FRESH_SHARE * max(gain, kept + lost))
     is_worse = kept < -check.constant_margin
     if not (disagrees or is_worse):
@@ -274,12 +287,14 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
 
 def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     """Judge whether recommendations beat recently popular items by more than the sampling error."""
-    total, latest = metrics.total(), metrics.second_half_summary()
+    total = metrics.total()
+    latest = metrics.second_half_summary()
     if total.requests < _LEAST_REQUESTS:
         sampled = formatting.format_count(total.requests, "sampled event")
         return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
     now = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
-    own, popular = now.hit_rate or 0.0, now.popular_hit_rate or 0.0
+    own = now.hit_rate or 0.0
+    popular = now.popular_hit_rate or 0.0
     when = (
         "" if now is total else f"over the latest {now.events / total.events:.0%} of the events, "
     )
@@ -297,7 +312,8 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
 def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     is_ranked = metrics.spec.is_ranked
     verdict = judge_vs_random_order(metrics) if is_ranked else judge_vs_base_rate(metrics)
-    total, plain = metrics.totals(), metrics.plain_order()
+    total = metrics.totals()
+    plain = metrics.plain_order()
     ranking = metrics.ranking()
     if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
         return verdict
@@ -323,7 +339,8 @@ def describe_freshness(freshness: Freshness | None) -> str | None:
     """Describe the gain from online training in a sentence, or return None if there are too few examples."""
     if freshness is None or freshness.live.examples < _LEAST_COMPARED or freshness.gain is None:
         return None
-    age, gain = format_duration(freshness.frozen_s), freshness.gain
+    age = format_duration(freshness.frozen_s)
+    gain = freshness.gain
     worth = f"worth {gain:.4f} of log loss" if gain > 0 else "worth nothing here"
     return (
         f"Freshness is {worth}: log loss is {freshness.frozen.log_loss:.4f} for a model frozen {age} "
@@ -365,7 +382,8 @@ def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None 
 def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
     """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
-        mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
+        mean = metrics.mean_prediction or 0.0
+        label = metrics.click_rate
         if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."

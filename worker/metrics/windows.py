@@ -49,7 +49,8 @@ class _Window:
 
     def _drop_scores(self) -> None:
         self._scores = None
-        self._labels, self._weights = [], []
+        self._labels = []
+        self._weights = []
 
     def to_totals(self) -> SettledSums:
         """Return the sums so far, with the exact AUC if the scores are still kept."""
@@ -130,7 +131,8 @@ class EventTimeWindows:
         """Add examples in stream order, and return the windows that closed. See ScoreSums.add for the arrays."""
         if not len(logits):
             return []
-        first, latest = int(event_ts_us.min()) // self.window_us, int(event_ts_us.max())
+        first = int(event_ts_us.min()) // self.window_us
+        latest = int(event_ts_us.max())
         clock = latest if self.event_ts_us is None else max(latest, self.event_ts_us)
         if first == latest // self.window_us >= (clock - self.lateness_us) // self.window_us:
             # The usual case: one open window gets all examples. It keeps the arrays, so it gets copies.

@@ -45,7 +45,9 @@ class Turns(Pacing):
         self, stream: AssignedStream, settings: TrainingSettings, stages: StageTimer
     ) -> None:
         super().__init__(1 / stream.assignment.members, shares_partitions=True)
-        self._stream, self._settings, self._stages = stream, settings, stages
+        self._stream = stream
+        self._settings = settings
+        self._stages = stages
         self._max_wait_s = settings.max_wait_s
         self._attempts = 0
         # The latest wait for a turn, as (the number of batches that this worker had completed, the start time).
@@ -53,7 +55,8 @@ class Turns(Pacing):
 
     def run(self, client: RoutingClient, train: Train, interruption: IsInterrupted, /) -> bool:
         """Meet the other workers, and call `train`. Return whether all of them have reached the stream's end."""
-        stream, meet = self._stream, cast("AligningShard", client.shards[0]).meet
+        stream = self._stream
+        meet = cast("AligningShard", client.shards[0]).meet
         arrival = self._next_arrival(token_of(stream.states))
         self._waiting = -1, 0.0
         # This wait needs no timeout. If a worker never arrives, the coordinator replaces it and interrupts the others.
@@ -116,7 +119,8 @@ class Turns(Pacing):
         start: A hash of the stream offsets at which the worker joins, or None to leave.
         """
         self._attempts += 1
-        own, counted = self._stream.assignment, dict(self._stream.ledger.positions)
+        own = self._stream.assignment
+        counted = dict(self._stream.ledger.positions)
         return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
 
     def _is_overdue(self) -> bool:

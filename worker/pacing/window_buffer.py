@@ -52,7 +52,8 @@ class WindowBuffer:
         held = self._held = (
             piece if self._held is None else concat_micro_batches([self._held, piece])
         )
-        rows, count = held.places - held.begin, held.end - held.begin
+        rows = held.places - held.begin
+        count = held.end - held.begin
         ticks = np.full(count, self._latest_tick)
         own = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
         ticks[rows] = np.maximum(own + self._first_tick, self._latest_tick)
@@ -97,7 +98,9 @@ class WindowBuffer:
         return piece
 
     def _current_batch_size(self) -> int:
-        most, density, held = self._largest_batch_size(), self._rules.density, self._held
+        most = self._largest_batch_size()
+        density = self._rules.density
+        held = self._held
         if density is None or held is None:
             return most
         cuts = np.arange(held.begin, held.end + 1)

@@ -58,7 +58,8 @@ def start_windows(
     is_over: Callable[[], bool],
 ) -> Pacing:
     """Return the pacing of a worker that reads some of the job's partitions."""
-    shard, partitions = client.shards[0], assignment.partitions
+    shard = client.shards[0]
+    partitions = assignment.partitions
     if not isinstance(shard, AligningShard):
         return Pacing(len(partitions) / assignment.partitions_in_job)
     # State must be read in event-time order, so workers may drift apart only if the job has no state.
@@ -244,5 +245,6 @@ class Windows(Pacing):
     def _report_progress(self, report: Report, wait_s: float) -> Window | None:
         began_s = self._clock.monotonic_s()
         response = self._shard.align(replace(report, membership=self._membership), wait_s)
-        self._membership, self._reported_s = None, began_s
+        self._membership = None
+        self._reported_s = began_s
         return response

@@ -37,7 +37,8 @@ def compute_delta(old: Any, new: Any) -> Delta | None:
     if kind is bytes and len(new) >= _LEAST_BYTES:
         return _BYTES, len(new), _compress_xor(old, new)
     if kind is np.ndarray and (old.shape, old.dtype) == (new.shape, new.dtype):
-        before, after = old.tobytes(), new.tobytes()
+        before = old.tobytes()
+        after = new.tobytes()
         return None if before == after else (_ARRAY, len(after), _compress_xor(before, after))
     if dataclasses.is_dataclass(new):
         return _delta_by_key(_FIELDS, _field_values(old), _field_values(new))
@@ -80,7 +81,8 @@ def _dict_delta(old: dict[Any, Any], new: dict[Any, Any]) -> Delta | None:
 def _delta_by_key(
     kind: int, old: dict[Any, Any], new: dict[Any, Any], keys: list[Any] | None = None
 ) -> Delta | None:
-    values, deltas = {}, {}
+    values = {}
+    deltas = {}
     for key, part in new.items():
         delta = compute_delta(old.get(key, _ABSENT), part)
         if delta is not None and delta[0] == _VALUE:

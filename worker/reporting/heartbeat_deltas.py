@@ -70,7 +70,8 @@ class DeltaSender:
         bases = [*self._unanswered, self._last, _NO_BASE]
         self._unanswered = [_Exchange(exchange, heartbeat)]
         for base in bases:
-            delta, has_response = compute_delta(base.heartbeat, heartbeat), base.desired is not None
+            delta = compute_delta(base.heartbeat, heartbeat)
+            has_response = base.desired is not None
             response = self._send(
                 HeartbeatDelta(heartbeat.worker, exchange, base.id, has_response, delta)
             )
@@ -78,7 +79,8 @@ class DeltaSender:
                 raise JobBusyError(response.busy)
             if response.is_accepted:
                 desired: DesiredWorkerState = apply_delta(base.desired, response.delta)
-                self._last, self._unanswered = _Exchange(exchange, heartbeat, desired), []
+                self._last = _Exchange(exchange, heartbeat, desired)
+                self._unanswered = []
                 return desired
         raise JobBusyError("the coordinator rejected the heartbeat even when it was sent in full")
 

@@ -95,7 +95,8 @@ class HeartbeatThread:
         self._stages = stages
         self._beat_s = beat_s
         self._unread = unread
-        self._on_routing, self._on_change = on_routing, on_change
+        self._on_routing = on_routing
+        self._on_change = on_change
         self._changed = threading.Condition()
         # The status that the training thread last set.
         self._state = self._idle_heartbeat
@@ -163,7 +164,8 @@ class HeartbeatThread:
         with self._changed:
             if seen != self.received:
                 return
-            before, desired = self._state, self._desired
+            before = self._state
+            desired = self._desired
             self._state = replace(
                 before,
                 phase=phase,
@@ -229,7 +231,9 @@ class HeartbeatThread:
             return self._delivered_count >= number
 
     def _heartbeat_loop(self) -> None:
-        rate, counted, generation = RecentRate(), 0, None
+        rate = RecentRate()
+        counted = 0
+        generation = None
         try:
             while True:
                 with self._changed:

@@ -153,8 +153,10 @@ def iter_batches(
                     parts = []
                 continue
             before = cumulative_examples(piece, sizes)
-            first, rest = piece.begin, piece
-            at, last = 0, piece.end - first if stop is None else min(piece.end, stop) - first
+            first = piece.begin
+            rest = piece
+            at = 0
+            last = piece.end - first if stop is None else min(piece.end, stop) - first
             while at < last:
                 if not parts:
                     space = size = size_at(first + at)
@@ -208,7 +210,8 @@ def iter_slate_batches(
             if held is None:
                 continue
             cuts = slate_boundaries(held)
-            before, at = cumulative_examples(held, sizes)[cuts - held.begin], 0
+            before = cumulative_examples(held, sizes)[cuts - held.begin]
+            at = 0
             last = int(np.searchsorted(cuts, limit, "right")) - 1
             while at < len(cuts) - 1:
                 size = size_at(held.begin)

@@ -88,7 +88,8 @@ class CountedExamples(NamedTuple):
 
     def with_outcomes_hidden(self, blank: float) -> CountedExamples:
         """Return a copy with the label `blank` in each record whose kind must not add its label to the statistics."""
-        labels, numbers = np.array(self.batch.labels), self.numbers
+        labels = np.array(self.batch.labels)
+        numbers = self.numbers
         has_outcome = self.batch.has_effect(Effect.COUNTS_OUTCOME)
         labels[~has_outcome] = blank
         return self._replace(
@@ -105,7 +106,8 @@ class CountedExamples(NamedTuple):
         _, firsts, slates = np.unique(self.groups, return_index=True, return_inverse=True)
         starts = firsts[slates]
         order = np.argsort(np.append(2 * starts, 2 * np.arange(size) + 1), kind="stable")
-        rows, is_read = order % size, order < size
+        rows = order % size
+        is_read = order < size
         twice = self.select(rows)
         batch = replace(
             twice.batch,

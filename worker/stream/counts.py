@@ -104,8 +104,11 @@ class Counting:
             close_stream(stream)
 
     def _add_repeated_examples(self, prepared: PreparedBatch) -> PreparedBatch:
-        batch, records, more = prepared.batch, prepared.records, []
-        origins, offsets = records.sources()[0], records.offsets_at(records.places - records.begin)
+        batch = prepared.batch
+        records = prepared.records
+        more = []
+        origins = records.sources()[0]
+        offsets = records.offsets_at(records.places - records.begin)
         weights = np.array([batch.weights] * 2)
         for span in batch.spans:
             own = np.flatnonzero(origins == records.partitions.index(span.partition))
@@ -145,7 +148,8 @@ class Counting:
         """Return the repeats of a block's rows, or None if their weights are not used as counts."""
         counts, note = self.weight.example_counts(batch, is_block=self.read is not None)
         if counts is not None and not self.is_possible:
-            counts, note = None, _IMPOSSIBLE
+            counts = None
+            note = _IMPOSSIBLE
         elif counts is not None and self.is_stepwise and batch.size + offsets[0] < _FEWEST_STEPS:
             note = _TOO_FEW
         self._notes.update(filter(None, [note]))
@@ -175,10 +179,8 @@ class Counting:
             order = order[at[order] < offsets[-1] + 1]
         weighted = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
         scored = counts / max(counts.max() / LARGEST_COUNT, 1)
-        values, weights = (
-            np.array([scored, weighted[0]], np.float32),
-            weighted[1].astype(np.float32),
-        )
+        values = np.array([scored, weighted[0]], np.float32)
+        weights = weighted[1].astype(np.float32)
         last = np.minimum(at[order].astype(int), offsets[-1])
         return offsets, values, replace(batch, weights=weights), rows[order], last
 

@@ -145,10 +145,8 @@ class DelayedReader(StreamReader):
         partitions: The source's partitions. This method adds a partition of labels for each.
         place, stop: As in StreamReader.read(), except that the labeled copies of records are not counted.
         """
-        at, labels = (
-            min_positions(states),
-            {partition_name_in_pass(name, LABELS): name for name in partitions},
-        )
+        at = min_positions(states)
+        labels = {partition_name_in_pass(name, LABELS): name for name in partitions}
         for label, name in labels.items():
             ends = (
                 []
@@ -232,7 +230,8 @@ class DelayedReader(StreamReader):
                 good[list(reasons)] = False
                 chunk = reject_rows(chunk, reasons, self.delay.format_times(chunk.columns, reasons))
                 timed = TimedChunk(chunk, timed.event_ts_us[good], timed.keys)
-                known_us, shown_us = known_us[good], shown_us[good]
+                known_us = known_us[good]
+                shown_us = shown_us[good]
             yield timed, known_us, shown_us
 
     def _read_label_partition(self, partition: str, begin: int) -> Iterator[TimedChunk]:
@@ -260,7 +259,9 @@ class DelayedReader(StreamReader):
         self, partition: str, at: int, end: int | None, waiting: WaitingRecords
     ) -> Iterator[TimedChunk]:
         """Yield the labels of the records at offsets [at, end) in order of arrival, renumbered from offset `at`."""
-        name, reached, clock_us = strip_pass_suffix(partition), at, BEFORE_ALL
+        name = strip_pass_suffix(partition)
+        reached = at
+        clock_us = BEFORE_ALL
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
             nonlocal at
@@ -274,7 +275,8 @@ class DelayedReader(StreamReader):
             waiting.add(
                 chunk.columns, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk)
             )
-            reached, clock_us = chunk.span.end, int(timed.keys.max(initial=clock_us))
+            reached = chunk.span.end
+            clock_us = int(timed.keys.max(initial=clock_us))
             yield from release_labels(clock_us, clock_us)
         if reached == at:
             return
@@ -307,7 +309,8 @@ class DelayedReader(StreamReader):
 def _batch_end_limit(held: MicroBatch, size: int) -> int:
     """Return the stream position before which a batch of up to `size` records must end. See _SLACK."""
     known_us, shown_us = (delay_column(held.columns, name)[:size] for name in (KNOWN, SHOWN_AT))
-    labeled, places = known_us > NOT_YET, held.places[:size]
+    labeled = known_us > NOT_YET
+    places = held.places[:size]
     limits = np.where(labeled, known_us + (known_us - shown_us) // _SLACK, NONE_LEFT)
     is_stale = ~labeled & (shown_us > np.minimum.accumulate(limits))
     if not is_stale.any():

@@ -70,7 +70,8 @@ class EventKeys:
         # then wait to get it back.
         if self.are_distinct and stored.tobytes() == bytes(stored.nbytes):
             return None
-        marks, times_s = self.rows[:, 0], _decode_times_s(self.rows)
+        marks = self.rows[:, 0]
+        times_s = _decode_times_s(self.rows)
         is_near = np.abs(times_s - _decode_times_s(stored)) <= self.within_s
         found: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
         if not self.are_distinct:

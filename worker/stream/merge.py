@@ -233,7 +233,8 @@ class _Buffer:
 
     def take(self, count: int) -> TimedChunk:
         """Remove and return the next `count` records, at least one."""
-        begin, self.position = self.position, self.position + count
+        begin = self.position
+        self.position = self.position + count
         return self._waiting[0].slice_offsets(begin, self.position)
 
     def close(self) -> None:
@@ -255,7 +256,9 @@ def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatc
     order = np.argsort(keys, kind="stable")
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
-    rows, invalid_records, start = [], [], 0
+    rows = []
+    invalid_records = []
+    start = 0
     for part in taken:
         span = part.chunk.span
         own = places[start : start + span.end - span.begin]

@@ -260,7 +260,8 @@ class MicroBatch:
         """
         if not reasons:
             return self
-        found, in_file = [], self.file_records()
+        found = []
+        in_file = self.file_records()
         rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
         for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
             partition, offset = self.partition_and_offset_at(place)

@@ -26,6 +26,7 @@ def row_position_hashes(records: MicroBatch) -> U64:
     """Return a hash of each row's partition, offset and index within its record, uint64[n]."""
     at = records.places - records.begin
     names = np.array([xxh3_64_intdigest(name.encode()) for name in records.partitions], np.uint64)
-    salts, offsets = names[records.origins_at(at)], records.offsets_at(at)
+    salts = names[records.origins_at(at)]
+    offsets = records.offsets_at(at)
     within = np.arange(len(at)) - np.searchsorted(at, at)
     return salted_hash(salted_hash(salts, offsets.view(np.uint64)), within.view(np.uint64))

@@ -86,7 +86,8 @@ class PreparedBatch:
 
         The key does not depend on how the stream is divided into batches.
         """
-        places, hashes = self.records.places, self.batch.hashes
+        places = self.records.places
+        hashes = self.batch.hashes
         keys: I64 = places if hashes is None else places + hashes[: len(places)].view(np.int64)
         return list(keys.tolist())
 
@@ -95,7 +96,8 @@ class PreparedBatch:
 
     def mark_already_trained(self, first: int) -> PreparedBatch:
         """Mark the examples from row `first` on as repeats, which do not update statistics or calibration again."""
-        rows, seen = np.arange(self.batch.size), self.seen if first else None
+        rows = np.arange(self.batch.size)
+        seen = self.seen if first else None
         if seen is not None:
             replayed = np.full_like(rows[first:], -1)
             seen = seen._replace(learned=np.append(seen.training_rows, replayed))
@@ -139,7 +141,8 @@ class PreparedBatch:
         seen = self.seen
         if seen is not None:
             seen = seen._replace(learned=seen.training_rows[kept])
-        records, batch = self.records.select_rows(rows), select_rows(self.batch, kept)
+        records = self.records.select_rows(rows)
+        batch = select_rows(self.batch, kept)
         if self.batch.names is not None and batch.size:  # keep the strings of the remaining IDs
             fids = batch.packed_columns().compact().fids
             batch = replace(batch, names=self.batch.names.subset(fids))
@@ -164,7 +167,8 @@ class PreparedBatch:
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.slice_by_position(part.begin, part.end)
-            batch, seen = self.batch.slice(rows, part.spans), None
+            batch = self.batch.slice(rows, part.spans)
+            seen = None
             if self.seen is not None and batch.size:
                 seen = CountedExamples(batch, part.slate_starts, part.places)
             yield PreparedBatch(part, batch, keys=own, seen=seen, notes=self.notes)
@@ -241,7 +245,10 @@ class _Preparer:
         unique: UniqueEvents | None,
         delay: LabelDelay | None,
     ) -> None:
-        self._examples, self._clock, self._unique, self._delay = examples, clock, unique, delay
+        self._examples = examples
+        self._clock = clock
+        self._unique = unique
+        self._delay = delay
         self._update_rule = examples.catalog_update_rule
 
     def prepare_stream(
@@ -281,19 +288,24 @@ class _Preparer:
 
     def _prepare(self, raw: MicroBatch, arrivals: Arrivals | None = None) -> PreparedBatch:
         """Classify a micro-batch's records, and assemble its examples and the records that update state."""
-        examples, features = self._examples, self._examples.features
+        examples = self._examples
+        features = self._examples.features
         records = raw if examples.explode is None else explode_records(raw, examples.explode)
         retimed = 0
         if (records.event_ts_us < 0).any():
             records, retimed = correct_event_times(records)
         kinds = classify_records(records, examples, self._update_rule, arrivals)
-        counters, updates, notes = None, None, []
+        counters = None
+        updates = None
+        notes = []
         if kinds is not None:
             if examples.label.loss.heads and is_kind(kinds, Kind.FINAL_LABEL).any():
                 notes.append(_ONLY_THE_CLICK)
             records, kinds, counters, updates = self._split_off_state_records(records, kinds)
         records, assembled = self._assemble_examples(records, kinds)
-        batch, keys, seen = assembled.batch, None, None
+        batch = assembled.batch
+        keys = None
+        seen = None
         if self._unique is not None:
             is_new = ~batch.is_kind(Kind.LATE_LABEL)
             keys = self._unique.keys(raw, records.places[is_new], batch.event_ts_us[is_new])
@@ -318,7 +330,9 @@ class _Preparer:
         Returns (examples, their kinds, counters, catalog updates). The counters are a joiner's views, actions and final
         labels, or None if the job does not count them. The catalog updates are None if there is no valid one.
         """
-        examples, counters, updates = self._examples, None, None
+        examples = self._examples
+        counters = None
+        updates = None
         is_example = has_effect(kinds, Effect.IS_EXAMPLE)
         is_update = is_kind(kinds, Kind.CATALOG_UPDATE)
         if is_update.any():
@@ -349,7 +363,8 @@ class _Preparer:
         self, records: MicroBatch, kinds: U8 | None
     ) -> tuple[MicroBatch, AssembledBatch]:
         """Return the usable records and their batch. The other records are rejected or skipped."""
-        examples, features = self._examples, self._examples.features
+        examples = self._examples
+        features = self._examples.features
         event_ts_us = self._event_times(records)
         if self._delay is not None and kinds is not None:
             shown_us = delay_column(records.columns, SHOWN_AT)
@@ -357,7 +372,9 @@ class _Preparer:
         assembled = examples.assemble(
             records.columns, event_ts_us, records.spans, self._clock.now_us(), kinds
         )
-        good, batch, numbers = records, assembled.batch, assembled.numbers
+        good = records
+        batch = assembled.batch
+        numbers = assembled.numbers
         if bad_rows := assembled.bad_rows:
             may_skip = np.zeros(len(records.places), np.bool_)
             if kinds is not None:
@@ -370,7 +387,8 @@ class _Preparer:
             kept = np.isin(np.delete(records.places, [bad.row for bad in bad_rows]), good.places)
             batch = select_rows(batch, np.flatnonzero(kept))
             numbers = None if numbers is None else numbers[kept]
-        is_timed, names = not isinstance(examples.event_time, OffsetClock), None
+        is_timed = not isinstance(examples.event_time, OffsetClock)
+        names = None
         if examples.named:
             columns, _ = features.with_computed_columns(good.columns)
             names = extract_id_strings(examples.named, columns, features.missing)
@@ -381,7 +399,8 @@ class _Preparer:
         self, records: MicroBatch, assembled: AssembledBatch, counters: CountedExamples | None
     ) -> CountedExamples:
         """Return the examples that update state, followed by a joiner's count-only records."""
-        features, batch = self._examples.features, assembled.batch
+        features = self._examples.features
+        batch = assembled.batch
         if self._delay is not None:  # as in a joiner, a label is counted when it arrives
             batch = replace(batch, event_ts_us=records.event_ts_us)
         seen = CountedExamples(

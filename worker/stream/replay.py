@@ -104,7 +104,8 @@ class _Replay:
                 continue
             first = block.begin // _STRIDE
             last = min(span.end, block.end) // _STRIDE
-            run, strides = self._cached_replay_batch(block), (block.end - block.begin) // _STRIDE
+            run = self._cached_replay_batch(block)
+            strides = (block.end - block.begin) // _STRIDE
             if run is not None:
                 rows = slice(
                     run.size * (at - first) // strides, run.size * (last - first) // strides

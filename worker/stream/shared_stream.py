@@ -85,7 +85,8 @@ class SharedStream(Generic[T]):
 
         An error from the underlying iterator is raised in every follower, after the items before it.
         """
-        link, self._start_links[follower] = cast("_Link[T]", self._start_links[follower]), None
+        link = cast("_Link[T]", self._start_links[follower])
+        self._start_links[follower] = None
         taken = left = 0
         try:
             while True:
@@ -125,7 +126,8 @@ class SharedStream(Generic[T]):
 
     def _release_permit(self, follower: int) -> None:
         with self._progressed:
-            had_turn, self._has_permit[follower] = self._has_permit[follower], False
+            had_turn = self._has_permit[follower]
+            self._has_permit[follower] = False
         if had_turn:
             self._permits.release()
 
@@ -164,8 +166,10 @@ class SharedStream(Generic[T]):
             except StopIteration:
                 link.has_ended = True
             except Exception as error:  # noqa: BLE001  raised to each follower
-                link.has_ended, link.failure = True, error
-            before, self._last = self._last, link
+                link.has_ended = True
+                link.failure = error
+            before = self._last
+            self._last = link
             before.next = link
             if link.has_ended:
                 break

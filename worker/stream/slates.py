@@ -97,7 +97,8 @@ def _yield_complete_slates(
             break
         head, rest = found.split_at(end)
         yield head
-        held, keys = replace(rest, slates=None), keys[len(head.places) :]
+        held = replace(rest, slates=None)
+        keys = keys[len(head.places) :]
     return held if held.begin < held.end else None
 
 

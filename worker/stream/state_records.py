@@ -43,7 +43,8 @@ class CatalogUpdates(NamedTuple):
 
     def insert_into(self, seen: CountedExamples) -> CountedExamples:
         """Insert each update among the counted records, before the first slate that begins after it."""
-        size, places = seen.batch.size, self.counted.places
+        size = seen.batch.size
+        places = self.counted.places
         at = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
         order = np.insert(np.arange(size), at, size + np.arange(len(places)))
         return seen.followed_by(self.counted).select(order)
@@ -57,7 +58,9 @@ def assemble_catalog_updates(
     records = records.reject_bad_rows(assembled.bad_rows)
     if not assembled.batch.size:
         return None, records
-    features, items, names = examples.features, {}, None
+    features = examples.features
+    items = {}
+    names = None
     if item := features.recommended:
         named = [
             feature for feature in examples.named if item in (feature.name, feature.attribute_of)
@@ -107,7 +110,8 @@ def _at_impression_time(
     Features such as the hour of the day must describe the impression, but statistics count an action at its own time.
     Returns the changed columns, each record's impression time, and the time at which to count each record.
     """
-    columns, times_us = records.columns, records.event_ts_us
+    columns = records.columns
+    times_us = records.event_ts_us
     if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
         return columns, times_us, times_us
     delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)

@@ -64,7 +64,8 @@ def read_with_retries(
         chunks = read(begin)
         try:
             for chunk in chunks:
-                begin, attempts = chunk.span.end, 0
+                begin = chunk.span.end
+                attempts = 0
                 yield chunk
         except SourceError as error:
             attempts += 1

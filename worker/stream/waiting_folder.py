@@ -32,7 +32,8 @@ class WaitingFolder:
     """A folder in the checkpoint store, or else a temporary folder that lives as long as this object."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path, self.is_temporary = path, path is None
+        self._path = path
+        self.is_temporary = path is None
 
     def __reduce__(self) -> tuple[type[WaitingFolder], tuple[Path | None]]:
         return WaitingFolder, (None if self.is_temporary else self._path,)

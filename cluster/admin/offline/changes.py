@@ -88,7 +88,8 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
     else:
         with ExitStack() as lease:
-            above, first = catalog.newest_cursor().generation, tuple[Cursor, ...]()
+            above = catalog.newest_cursor().generation
+            first = tuple[Cursor, ...]()
             try:
                 lease.enter_context(hold_lease(location, "prune", above=above))
             except StoreUnavailableError:
@@ -180,7 +181,8 @@ def export(
     _check_destination(source, destination)
     names = manifest_file_names(manifest)
     sizes = source.sizes(names)
-    total, done = sum(sizes.values()), 0
+    total = sum(sizes.values())
+    done = 0
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
         if len((withdrawals := read_withdrawals(source)).keys):
             write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)

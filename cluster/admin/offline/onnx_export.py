@@ -117,7 +117,8 @@ def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
 
 
 def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
-    spec, shard = plan.examples.features, plan.shards[0]
+    spec = plan.examples.features
+    shard = plan.shards[0]
     for table in spec.tables.keys() - files.keys():
         raise SpecError(
             f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"

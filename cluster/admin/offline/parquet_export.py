@@ -154,7 +154,8 @@ def export_parquet(
 
 def _deleted_fids(source: Location, manifest: Manifest) -> U64:
     """Return the feature IDs of the store's deleted IDs."""
-    ids, keys = read_deletions(source).ids, [np.empty(0, np.uint64)]
+    ids = read_deletions(source).ids
+    keys = [np.empty(0, np.uint64)]
     for feature in manifest.description.features or ():
         column = dict(feature.settings).get("column", "")
         has_ids = feature.kind in ("categorical", "multi_valued", "sequence")
@@ -175,7 +176,8 @@ class _StatisticsFile:
     def write(
         self, rule: WindowedCounters, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
     ) -> None:
-        described, now_s = self._manifest.description, self._manifest.event_ts_us // 1_000_000
+        described = self._manifest.description
+        now_s = self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
         found = decode_counters(rule, rows.weights[alive], described.features, now_s)
         slots = fids >> np.uint64(_SLOT_BITS)

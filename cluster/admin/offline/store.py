@@ -245,7 +245,8 @@ class OfflineStore:
         from trilith.ps.store.records.deletions import read_deletions, write_deletions
         from trilith.ps.store.records.serving_record import read_serving_record
 
-        location, newest = self.location, self.manifest(None)
+        location = self.location
+        newest = self.manifest(None)
         try:
             definition = read_definition(location)
         except FileMissingError:  # an exported snapshot, or the store of an older release
@@ -374,7 +375,8 @@ def _coordinator_wait_message(
     """
     if record is None or record.released or not record.holder.is_replaced_on_failure:
         return None
-    holder, job = record.holder, record.holder.who
+    holder = record.holder
+    job = record.holder.who
     process = f"process {holder.pid} on {holder.host}"
     if now_us >= record.renewed_us + record.lease_us:
         return None

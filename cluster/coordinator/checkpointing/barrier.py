@@ -85,7 +85,8 @@ def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
     """Return the live workers that have not yet confirmed the pause request `number`."""
     found = []
     for worker in range(job.fleet.workers):
-        process, heartbeat = job.fleet.worker_process(worker), job.members.last_heartbeat(worker)
+        process = job.fleet.worker_process(worker)
+        heartbeat = job.members.last_heartbeat(worker)
         if process is None or not job.compatibility.allows_worker(worker):
             continue
         if heartbeat is not None and heartbeat.process != process:

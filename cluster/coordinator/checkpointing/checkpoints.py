@@ -210,7 +210,8 @@ class Checkpoints:
     def commit_latest_metrics(self) -> None:
         """Commit another checkpoint if the newest one lacks the workers' latest metrics."""
         with self._commit_lock:
-            newest, state = self._store.newest, self._job.members.merged_state()
+            newest = self._store.newest
+            state = self._job.members.merged_state()
             known = None if newest is None else read_worker_state(newest)
             if known is None or state is None:
                 return
@@ -223,7 +224,9 @@ class Checkpoints:
     ) -> _SavedBlocks:
         job = self._job
         with self._sealing_lock():
-            epoch, is_cut, counted = job.epochs.next_epoch(), False, None
+            epoch = job.epochs.next_epoch()
+            is_cut = False
+            counted = None
             layers = self._add_due_layers(
                 Layers.SAVED | (Layers.SERVED if is_served else Layers.OMITTED)
             )
@@ -233,7 +236,8 @@ class Checkpoints:
             saved = self._seal_shards(
                 "seal a checkpoint", _SEAL_S, epoch, layers, whole=whole, requested=requested
             )
-        saved.is_cut, saved.counted = is_cut, counted
+        saved.is_cut = is_cut
+        saved.counted = counted
         crash_point("checkpoint.save")
         self._save_shards(saved, whole=whole, requested=requested)
         job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
@@ -283,10 +287,8 @@ class Checkpoints:
         """Return whether every live worker is paused between two batches and has reported its state."""
         job = self._job
         for worker in range(job.fleet.workers):
-            process, heartbeat = (
-                job.fleet.worker_process(worker),
-                job.members.last_heartbeat(worker),
-            )
+            process = job.fleet.worker_process(worker)
+            heartbeat = job.members.last_heartbeat(worker)
             if process is not None and (
                 heartbeat is None
                 or (heartbeat.process, heartbeat.responded) != (process, self.state_request)
@@ -429,7 +431,8 @@ class Checkpoints:
 
     def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> bool:
         job = self._job
-        live, owned = job.ownership.live_workers(), job.ownership.partition_owners()
+        live = job.ownership.live_workers()
+        owned = job.ownership.partition_owners()
         stored = {chain.shard: chain.positions for chain in self._store.chains}
         moved: dict[str, int] = {}
         for shard, head in heads.items():

@@ -63,7 +63,8 @@ class LastCheckpoint:
         to_end: Wait for the shards to reach the end of the stream.
         Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
-        job, finished = self._job, self._training.finished_version
+        job = self._job
+        finished = self._training.finished_version
         # After a reassignment, a finished job looks unfinished until its workers report again.
         had_ended = self._training.last_finished_version == job.leaders.routing_table.version
         retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished or had_ended else 0.0
@@ -106,7 +107,8 @@ class LastCheckpoint:
 
     def _try_commit(self, *, whole: bool) -> bool:
         """Commit a checkpoint. Return False if `whole` requires all shards and one is unavailable."""
-        job, checkpoints = self._job, self._checkpoints
+        job = self._job
+        checkpoints = self._checkpoints
         try:
             if job.plan.store is None:
                 checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)

@@ -79,7 +79,8 @@ def adapt_plan_to_checkpoint(
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
     fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))
-    notes, shards = list[str](), len(stored.shards)
+    notes = list[str]()
+    shards = len(stored.shards)
     if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
         # Rows at different stream offsets cannot share a shard.
         notes.append(
@@ -87,7 +88,8 @@ def adapt_plan_to_checkpoint(
             f"starts with {shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
         )
         fitted = replace(fitted, shards=fitted.shard_specs(shards))
-    before, now = stored.description.features, fitted.shards[0].features
+    before = stored.description.features
+    now = fitted.shards[0].features
     listed = plan.shards[0].features
     if now is None or listed is None:
         return FittedPlan(fitted, tuple(notes))

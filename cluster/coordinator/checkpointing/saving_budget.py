@@ -28,11 +28,14 @@ class SavingBudget:
 
     def spend(self, n_bytes: int, began_s: float) -> None:
         """Record the size of a checkpoint, and the monotonic time at which it began."""
-        self._spent_bytes, self._began_s, self._training_s = n_bytes, began_s, 0.0
+        self._spent_bytes = n_bytes
+        self._began_s = began_s
+        self._training_s = 0.0
 
     def allows_checkpoint(self, heartbeats: Iterable[WorkerHeartbeat], now_s: float) -> bool:
         """Count the training time in the workers' latest heartbeats, and return whether to save now."""
-        before, self._reported_s = self._reported_s, {}
+        before = self._reported_s
+        self._reported_s = {}
         for heartbeat in heartbeats:
             key = heartbeat.worker, heartbeat.process
             total_s = sum(heartbeat.stages.get(stage, 0.0) for stage in ("pull", "compute", "push"))

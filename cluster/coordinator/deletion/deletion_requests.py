@@ -73,7 +73,8 @@ def remaining_data(
 ) -> Iterator[RemainingData]:
     """Yield what may still hold data of a feature's deleted IDs. `plan` is None for a stopped job."""
     if checkpoints:
-        until, age_s = "store.keep or ps-admin prune deletes them", None
+        until = "store.keep or ps-admin prune deletes them"
+        age_s = None
         if plan is not None and plan.store is not None:
             keep = plan.store.keep
             age_s = keep.age_s

@@ -31,10 +31,8 @@ def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bo
     job.fleet.request_heartbeat()
 
     def is_incomplete() -> bool:
-        pending, beats = (
-            job.deletions.current.pending,
-            job.members.replica_heartbeats(HEARD_WITHIN_S),
-        )
+        pending = job.deletions.current.pending
+        beats = job.members.replica_heartbeats(HEARD_WITHIN_S)
         is_pending = any(is_among(ids[name], pending[name]).any() for name in pending.keys() & ids)
         return is_pending or any(beat.deletions_version < version for beat in beats)
 
@@ -54,7 +52,8 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     Blocking checkpoints keeps a step apart from rollbacks and resharding.
     """
-    pending, leaders = job.deletions.current.pending, job.leaders.routing_table.version
+    pending = job.deletions.current.pending
+    leaders = job.leaders.routing_table.version
     with checkpoints.block_checkpoints():
         call_all_leaders(job, "forget", job.deletions.send_to)  # 1
     if not may_save:

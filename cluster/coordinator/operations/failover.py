@@ -80,7 +80,8 @@ def _replace_leader(
     requested.mark_uncancelable()
     crash_point("failover.elect")
     coordinator.leadership.ensure_leader(shard, avoid=None if before is None else before.process)
-    led, left_s = job.leaders.leader_of(shard), coordinator.leadership.make_stall_timer(_LED_S)
+    led = job.leaders.leader_of(shard)
+    left_s = coordinator.leadership.make_stall_timer(_LED_S)
     while led is None or led is before or coordinator.leadership.is_electing(shard):
         if not left_s() or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")

@@ -76,7 +76,9 @@ class PublishingGuard:
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
-        self._coordinator, self._job, self._plan = coordinator, coordinator.job, plan
+        self._coordinator = coordinator
+        self._job = coordinator.job
+        self._plan = plan
         job_plan = coordinator.plan
         columns = ObservedColumns.from_layout(
             job_plan.examples.features.layout, job_plan.train.metrics
@@ -168,7 +170,8 @@ class PublishingGuard:
 
     def _report_unchecked_windows(self) -> None:
         """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range."""
-        before, skipped = self._unchecked, self._windows.skipped
+        before = self._unchecked
+        skipped = self._windows.skipped
         # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing while
         # the guard is warming up, because it checks nothing then.
         if not before and (len(skipped) <= 1 or not self._guard.is_ready(skipped.start)):
@@ -191,7 +194,8 @@ class PublishingGuard:
 
     def _served_epoch(self) -> int:
         """Return the epoch of the last good checkpoint once all ready replicas have reverted to it, and 0 until then."""
-        job, at = self._job, self._job.publishing.checkpoint
+        job = self._job
+        at = self._job.publishing.checkpoint
         wanted = {**job.publishing.others, job.plan.name: at}
         obeyed = [
             model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
@@ -215,9 +219,11 @@ class PublishingGuard:
         self._windows.waits_for_all = bool(awaited)
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
-        passed_s, self._polled_s = now_s - self._polled_s, now_s
+        passed_s = now_s - self._polled_s
+        self._polled_s = now_s
         beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
-        latest, switch = job.members.worker_heartbeats(), self._coordinator.history_switch
+        latest = job.members.worker_heartbeats()
+        switch = self._coordinator.history_switch
         while switch is not None and switch.heartbeats:
             _, last = switch.heartbeats.popitem()
             if last.observed is not None:
@@ -236,7 +242,8 @@ class PublishingGuard:
         return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
-        newest, is_held = self._job.store.newest, self._job.publishing.hold is not None
+        newest = self._job.store.newest
+        is_held = self._job.publishing.hold is not None
         rolled_back = self._coordinator.rolled_back
         if rolled_back is not None and rolled_back is not self._last_rollback:
             # Forget the checkpoints from before the rollback, which may have trained on the data that it removed.
@@ -271,7 +278,8 @@ class PublishingGuard:
         switch = self._coordinator.history_switch
         if switch is None or number < self._windows.window_index_at(switch.until_us):
             return
-        end, switch.checkpoint = switch.checkpoint, None
+        end = switch.checkpoint
+        switch.checkpoint = None
         if end is not None and self._job.publishing.hold is None:
             self._good_checkpoint = end
             self._later_checkpoints.clear()
@@ -311,7 +319,8 @@ class PublishingGuard:
         Return None if updates are not held back, the snapshot was already saved, or no checkpoint is known to be good.
         Raises StoreError.
         """
-        state, hold = self._job.publishing, self._job.publishing.hold
+        state = self._job.publishing
+        hold = self._job.publishing.hold
         if hold is None or hold.checkpoint is not None or self._good_checkpoint is None:
             return None
         store = self._job.store.require_store("the guard")
@@ -339,13 +348,15 @@ class PublishingGuard:
 
     def _roll_back(self, good: Cursor) -> None:
         """Roll back to the last good checkpoint, and skip all records since."""
-        coordinator, job = self._coordinator, self._job
+        coordinator = self._coordinator
+        job = self._job
         with (
             coordinator.operations.turn,
             paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
         ):
             store = job.store.require_store("the guard")
-            target, present = store.manifest_at(good.epoch), commit_current_state(coordinator)
+            target = store.manifest_at(good.epoch)
+            present = commit_current_state(coordinator)
             skips = skip_ranges_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(
@@ -369,7 +380,8 @@ class PublishingGuard:
             self._job.notify(f"guard: {context}{error}")
 
     def _report_event(self, event: str, message: str) -> None:
-        job, hold = self._job, self._job.publishing.hold
+        job = self._job
+        hold = self._job.publishing.hold
         job.notify(f"guard: {message}")
         if self._webhook is not None:
             self._webhook.post(
@@ -396,7 +408,8 @@ class PublishingGuard:
         if (switch := self._coordinator.history_switch) is not None:
             store.maintenance.protect_from_pruning(lambda: [switch.checkpoint])
         with store.open_catalog() as catalog:
-            location, held = catalog.location, catalog.take_inventory().pins.get(LAST_GOOD)
+            location = catalog.location
+            held = catalog.take_inventory().pins.get(LAST_GOOD)
         with suppress(FileMissingError):
             try:
                 restore_guard(self._guard, location.read(GUARD))
@@ -416,7 +429,8 @@ class PublishingGuard:
 
     def _save_baseline(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
-        job, now_s = self._job, self._job.clock.monotonic_s()
+        job = self._job
+        now_s = self._job.clock.monotonic_s()
         is_young = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
         if job.plan.store is None or (is_young and not at_once):
             return

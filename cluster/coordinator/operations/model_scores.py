@@ -37,7 +37,8 @@ _LEVEL = 0.95
 
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
-    choice, job = coordinator.models, coordinator.job
+    choice = coordinator.models
+    job = coordinator.job
     own = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
     models = {job.plan.name: own}
     for name in choice.names:
@@ -62,12 +63,14 @@ def score_models(
 
 def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[str, int]]:
     """Return each model's value against the live model since both were added, and its pending requests."""
-    choice, job = coordinator.models, coordinator.job
+    choice = coordinator.models
+    job = coordinator.job
     earnings = restore_metrics(job.members.merged_state(), job.plan.train.metrics).earnings
     if earnings is None:
         return {}, {}
     pending = {}
-    added, values = {source.name: source.added for source in choice.record.sources}, {}
+    added = {source.name: source.added for source in choice.record.sources}
+    values = {}
     for name in choice.names:
         first = max(
             added.get(model, min(added.values(), default=0)) for model in (name, choice.live_model)
@@ -113,7 +116,8 @@ def _compare_rankings(own: ProgressiveMetrics, live: ProgressiveMetrics) -> Mode
         has_labels=own.spec.has_labels and live.spec.has_labels,
         impressions=own.ranking() is not None and live.ranking() is not None,
     )
-    mine, its = _ranking_by_window(own, spec), _ranking_by_window(live, spec)
+    mine = _ranking_by_window(own, spec)
+    its = _ranking_by_window(live, spec)
     common = [(*mine[key], its[key][1]) for key in sorted(mine.keys() & its.keys())]
     if not (common := [row for row in common if None not in row]):
         return None

@@ -91,7 +91,8 @@ def add_model(
     `new_columns` allows it to read columns that no served model reads yet. Nothing changes if this raises
     SpecError, a job-file error, NoStoreError or StoreError.
     """
-    job, choice = coordinator.job, coordinator.models
+    job = coordinator.job
+    choice = coordinator.models
     check_multi_model_support(job)
     requested.report_waiting("the store of the other job")
     model = choice.read(source)
@@ -190,7 +191,8 @@ def promote(
     """
     choice = coordinator.models
     _check_model_exists(choice.names, name)
-    members, version = coordinator.job.members, choice.record.version
+    members = coordinator.job.members
+    version = choice.record.version
 
     def with_model_promoted(record: ServingRecord) -> ServingRecord:
         shares = {other: share for other, share in record.shares.items() if other != name}

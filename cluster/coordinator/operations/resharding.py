@@ -72,7 +72,8 @@ def reshard(
 
     is_detour: Whether this is one of two reshardings that cancel out, which paused replicas need not follow.
     """
-    job, supervisor = coordinator.job, coordinator.supervisor
+    job = coordinator.job
+    supervisor = coordinator.supervisor
     _validate_reshard(coordinator, shards, is_detour=is_detour)
     job.fleet.describe_capacity(shards)
     current = _running_shard_count(job)
@@ -101,7 +102,8 @@ def _reshard(
     requested: WaitReporter,
 ) -> ReshardReport:
     """Reshard the job while the operation lock is held."""
-    job, shards = coordinator.job, len(specs)
+    job = coordinator.job
+    shards = len(specs)
     before = job.shard_count
     with store.compaction_canceled():
         await_maintenance(job, store, requested)
@@ -218,7 +220,8 @@ def _restore_new_shards(
     requested: WaitReporter,
 ) -> list[ShardInstance]:
     """Restore the new shards, and return their instances in shard order."""
-    job, leadership = coordinator.job, coordinator.leadership
+    job = coordinator.job
+    leadership = coordinator.leadership
     instances: dict[int, ShardInstance] = {}
     for spec in specs:
         led = job.leaders.leader_of(spec.shard)

@@ -35,12 +35,16 @@ class OffsetRetirement:
     """Retires offsets by a rollback to the present that changes no weights, and is therefore atomic."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator, self._job = coordinator, coordinator.job
-        self._next_s, self._retry_s = self._job.clock.monotonic_s(), _WAIT_S
+        self._coordinator = coordinator
+        self._job = coordinator.job
+        self._next_s = self._job.clock.monotonic_s()
+        self._retry_s = _WAIT_S
 
     def step(self, listed: set[str]) -> bool:
         """Retire or restore offsets if that is due. Return whether assigning the `listed` partitions must wait."""
-        coordinator, job, newest = self._coordinator, self._job, self._job.store.newest
+        coordinator = self._coordinator
+        job = self._job
+        newest = self._job.store.newest
         if newest is None or not listed or job.clock.monotonic_s() < self._next_s:
             return False
         # A replay with delayed labels needs the offsets to delete its served values.
@@ -78,7 +82,8 @@ class OffsetRetirement:
 
     def _write_rollback_target(self, present: Manifest, listed: set[str]) -> Manifest:
         """Write the retired offsets, and return a rollback target that has their sums instead."""
-        store, state = self._job.store.require_store(_WHAT), self._job.members.merged_state()
+        store = self._job.store.require_store(_WHAT)
+        state = self._job.members.merged_state()
         file = retired_offsets_name(store.next_generation())
         positions = Counter(load_retired_offsets(store.location, present.positions))
         retired = {name: positions.pop(name) for name in _unlisted_partitions(positions, listed)}

@@ -104,7 +104,8 @@ def _use_checkpoint_layout(
 
     Rows at different stream offsets cannot share a shard, so their shards must catch up before they merge.
     """
-    job, shards = coordinator.job, coordinator.job.shard_count
+    job = coordinator.job
+    shards = coordinator.job.shard_count
     if target.aligned or len(target.shards) == shards:
         yield
         return
@@ -280,7 +281,8 @@ def _call_all_leaders(
     do: Callable[[ShardPort], RollbackResult],
     requested: WaitReporter,
 ) -> list[RollbackResult]:
-    led, extend = job.leaders.by_shard(), make_deadline_extender("load")
+    led = job.leaders.by_shard()
+    extend = make_deadline_extender("load")
     if len(led) < job.shard_count:
         raise ShardUnavailableError("a shard", "its leader is being replaced")
     answers = job.fanout.call_all(
@@ -297,7 +299,8 @@ def _save_rollback(
     went: list[RollbackResult],
     requested: WaitReporter,
 ) -> Manifest:
-    job, checkpoints = coordinator.job, coordinator.checkpoints
+    job = coordinator.job
+    checkpoints = coordinator.checkpoints
     if not any(result.is_too_large for result in went):
         return _commit(job, lambda: checkpoints.commit_all(worker=target.worker, skips=skips))
     requested.report_waiting("new base snapshots to be written")
@@ -315,9 +318,11 @@ def _restore_leaders(coordinator: Coordinator) -> None:
 def _commit_as_base_snapshots(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
     """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
     store, damaged = job.store.require_store("rollback"), set[str]()
-    source, convert = target, build_reset_filter(target, job.layout.specs)
+    source = target
+    convert = build_reset_filter(target, job.layout.specs)
     with store.compaction_canceled(), store.maintenance_paused():
-        before, chains = store.chains, None
+        before = store.chains
+        chains = None
         while chains is None:
             at = Cursor(job.epochs.next_epoch(), store.next_generation())
             try:

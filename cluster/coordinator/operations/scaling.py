@@ -27,10 +27,13 @@ def scale(
     New processes start before the commit, and surplus ones stop after it, so an error changes nothing.
     Raises SpecError, JobBusyError, StoreError, OperationCancelledError.
     """
-    job, fleet, parts = coordinator.job, coordinator.job.fleet, coordinator.plan.serve.parts
+    job = coordinator.job
+    fleet = coordinator.job.fleet
+    parts = coordinator.plan.serve.parts
     _check_count("workers", workers, MAX_WORKERS)
     _check_count("replicas", copies, MAX_REPLICAS)
-    workers, replicas = workers or fleet.workers, copies * parts if copies else fleet.replicas
+    workers = workers or fleet.workers
+    replicas = copies * parts if copies else fleet.replicas
     if replicas and not fleet.replicas:
         raise SpecError("this job does not serve; to add replicas, start it with trilith serve")
     if (

@@ -183,7 +183,8 @@ class PartitionOwnership:
         parallelism: Parallelism,
         sharing: Sharing,
     ) -> None:
-        self._parallelism, self._sharing = parallelism, sharing
+        self._parallelism = parallelism
+        self._sharing = sharing
         self._fleet = fleet
         self._members = members
         self._partitions = partitions
@@ -191,7 +192,8 @@ class PartitionOwnership:
         self._clock = clock
         self._is_fit = is_fit
         # Acquire these locks in this order. Listing partitions may be slow.
-        self._listing_lock, self._lock = threading.Lock(), threading.Lock()
+        self._listing_lock = threading.Lock()
+        self._lock = threading.Lock()
         self._owners: dict[int, _Owner] = {}
         self._known_partitions: tuple[str, ...] = ()
         self._saved_names: tuple[str, ...] = ()
@@ -337,11 +339,13 @@ class PartitionOwnership:
                 partition: at for partition, at in positions.items() if partition not in saved
             }
             self._retired = set(map(strip_pass_suffix, self._retired_offsets))
-            self._retired_files, self._polled_s = files, None
+            self._retired_files = files
+            self._polled_s = None
 
     def _poll_partitions(self) -> None:
         with self._listing_lock:
-            now_s, polled_s = self._clock.monotonic_s(), self._polled_s
+            now_s = self._clock.monotonic_s()
+            polled_s = self._polled_s
             if polled_s is None or now_s - polled_s >= self._partitions.poll_s:
                 self._known_partitions = tuple(
                     sorted(self._partitions.names(self._in_use | set(self._known_partitions)))
@@ -392,7 +396,8 @@ class PartitionOwnership:
             return []
         kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
         if changed:
-            generation, state = self._store.next_generation(), self._members.merged_state()
+            generation = self._store.next_generation()
+            state = self._members.merged_state()
             for worker in changed:
                 given = self._build_assignment(
                     generation,
@@ -416,7 +421,8 @@ def assign_partitions(
     """
     if not workers:
         return {}
-    known, taken = set(partitions), set[str]()
+    known = set(partitions)
+    taken = set[str]()
     kept: dict[int, list[str]] = {}
     for worker in sorted(workers):
         own = sorted((set(before.get(worker, ())) & known) - taken)

@@ -50,7 +50,8 @@ class Parallelism:
     """
 
     def __init__(self, train: TrainingSettings, cpus: int | None) -> None:
-        self._train, self._cpus = train, cpus
+        self._train = train
+        self._cpus = cpus
         self._batch = batch = train.full_batch_size
         self._examples_per_worker = min(
             max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch
@@ -71,7 +72,8 @@ class Parallelism:
         """
         self._examples = examples
         first, first_us, first_s = self._sample_start
-        added, elapsed_s = examples - first, (event_ts_us - first_us) / 1e6
+        added = examples - first
+        elapsed_s = (event_ts_us - first_us) / 1e6
         if first_us and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
         self._sample_start = examples, event_ts_us, live_s or 0.0
@@ -98,7 +100,8 @@ class Parallelism:
                 (own.end_us, round(own.summary.events)) for own in metrics.retrieval.windows()
             ]
         # Skip the first and the last interval of the metrics, because they are incomplete.
-        examples, elapsed_s = 0, 0.0
+        examples = 0
+        elapsed_s = 0.0
         for at in range(len(counts) - 2, 0, -1):
             if elapsed_s < _MEAN_OVER_S:
                 examples += counts[at][1]
@@ -132,14 +135,20 @@ class Parallelism:
         return min(limits, key=lambda limit: limit.workers)
 
     def _limit_by_lag(self, workers: int, *, takes_turns: bool) -> WorkerLimit:
-        train, batch = self._train, self._batch
-        lag_s, cause, remedy = _LAG_S, "the stream is sparse", ""
+        train = self._train
+        batch = self._batch
+        lag_s = _LAG_S
+        cause = "the stream is sparse"
+        remedy = ""
         if train.max_drift_s is not None:
-            lag_s, remedy = train.max_drift_s, "with a higher train.max_drift, "
+            lag_s = train.max_drift_s
+            remedy = "with a higher train.max_drift, "
         elif self._keeps_up:
-            lag_s, cause = _LIVE_LAG_S, "the live stream has little traffic"
+            lag_s = _LIVE_LAG_S
+            cause = "the live stream has little traffic"
         elif takes_turns and (train.needs_user_order or train.counts_transitions):
-            lag_s, remedy = _TRANSITIONS_LAG_S, "sooner if the log is split by user, "
+            lag_s = _TRANSITIONS_LAG_S
+            remedy = "sooner if the log is split by user, "
         elif train.needs_user_order:
             lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:

@@ -35,7 +35,9 @@ class Sharing:
         train: TrainingSettings,
         event_time: EventTimeSpec | OffsetClock | None,
     ) -> None:
-        self._source, self._train, self._event_time = source, train, event_time
+        self._source = source
+        self._train = train
+        self._event_time = event_time
         self._periods: dict[str, tuple[int, int] | None] = {}
 
     def choose(
@@ -61,7 +63,8 @@ class Sharing:
 
     def _obstacle(self) -> str | None:
         """Return why the workers cannot take turns, and what to change, or None if they can."""
-        train, advice = self._train, "needs one file per worker, so split the log by user"
+        train = self._train
+        advice = "needs one file per worker, so split the log by user"
         # A delayed label must reach the worker that holds its example.
         if train.delay is not None:
             return f"a label delay {advice}"

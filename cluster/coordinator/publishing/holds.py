@@ -47,7 +47,8 @@ class HoldManager:
         self._job = job
         self._models = models
         self._checkpoints = checkpoints
-        self._lock, self._save_lock = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._save_lock = threading.Lock()
         self._changes = 0
         self.is_training_paused = False
         # The stores of other jobs that may have a snapshot of this job.
@@ -72,7 +73,8 @@ class HoldManager:
             self._store.maintenance.protect_from_pruning(lambda: [state.checkpoint])
         if held is None:
             return
-        at, newest = held.checkpoint, job.store.newest
+        at = held.checkpoint
+        newest = job.store.newest
         if at is None and held.is_paused and not is_successor:
             # The job died before it could choose a checkpoint for the pause.
             at = newest.at if newest is not None and newest.includes_all_shards else None
@@ -150,19 +152,23 @@ class HoldManager:
         state = self._job.publishing
         with self._lock:
             self._changes += 1
-            was_on, state.pinned = state.is_enabled, state.checkpoint
+            was_on = state.is_enabled
+            state.pinned = state.checkpoint
             if is_paused is None:
                 state.hold = hold
             else:
                 state.is_paused = is_paused
             if was_on or state.is_enabled:
-                state.since_us, state.pinned, state.others = self._job.clock.now_us(), None, {}
+                state.since_us = self._job.clock.now_us()
+                state.pinned = None
+                state.others = {}
                 self._reported = set()
         self._job.fleet.request_heartbeat()
         return was_on
 
     def _pin_current_model(self, since_us: int, began_s: float) -> None:
-        job, state = self._job, self._job.publishing
+        job = self._job
+        state = self._job.publishing
         with self._checkpoints.block_checkpoints():
             # If the commit fails, an older checkpoint serves. The job reports a failing store anyway.
             with suppress(PsError):
@@ -184,14 +190,17 @@ class HoldManager:
 
         A crash between steps leaves only extra snapshots, which the next coordinator deletes.
         """
-        state, number, names = self._job.publishing, self._changes, self._models.names
+        state = self._job.publishing
+        number = self._changes
+        names = self._models.names
         if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
             with self._lock:
                 state.others = {name: at for name, at in state.others.items() if name in names}
         followed = [model for name in names if (model := self._models.followed_model(name))]
         followed = [model for model in followed if not model.shares_replica]
         self._stores |= {model.store for model in followed}
-        at, hold = state.checkpoint, state.hold
+        at = state.checkpoint
+        hold = state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:
             at = None  # the guard has its own snapshot
         done = [  # 1
@@ -230,8 +239,11 @@ class HoldManager:
 
     def _pin_other_model(self, model: FollowedModel, number: int) -> None:
         """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
-        state, catalog = self._job.publishing, CheckpointCatalog(open_location(model.store))
-        hold, before, inventory = state.hold, state.others.get(model.name), catalog.take_inventory()
+        state = self._job.publishing
+        catalog = CheckpointCatalog(open_location(model.store))
+        hold = state.hold
+        before = state.others.get(model.name)
+        inventory = catalog.take_inventory()
         usable = [
             checkpoint
             for checkpoint in summarize_checkpoints(inventory)

@@ -158,7 +158,8 @@ class ServedModelSet:
     def _write(self, record: ServingRecord) -> None:
         self._is_save_uncertain = True  # a write that fails may still have replaced the file
         self._job.store.save_serving_record(record)
-        self._stored_record, self._is_save_uncertain = record, False
+        self._stored_record = record
+        self._is_save_uncertain = False
 
     def _update_desired_models(self) -> None:
         names = {source.name for source in self.record.sources}

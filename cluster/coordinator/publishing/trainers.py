@@ -71,7 +71,8 @@ class TrainerLeaseMonitor:
         )
 
     def _observe_lease(self, record: LeaseRecord) -> None:
-        before, self._newest = self._newest, record
+        before = self._newest
+        self._newest = record
         self._last_renewal_s = self._clock.monotonic_s()
         if before is None:
             if record.holder.is_same_machine_and_boot():
@@ -137,7 +138,8 @@ class _MonitorThread:
 
     def current_status(self) -> Trainer | None:
         """Return the training job's last polled status, with the state "unknown" if the poll is too old."""
-        status, ago_s = self._last_status, self._clock.monotonic_s() - self._last_status_s
+        status = self._last_status
+        ago_s = self._clock.monotonic_s() - self._last_status_s
         if ago_s <= _UNANSWERED_S:
             return status
         status = status or Trainer(self._model.name, redact_url(self._model.store), "unknown")

@@ -172,7 +172,8 @@ class LeaderElector:
         self, instance: ShardInstance, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
         """Restore a shard into an instance, avoiding damaged files. Raises StoreError, ShardUnavailableError."""
-        job, damaged = self._job, set[str]()
+        job = self._job
+        damaged = set[str]()
         while True:
             try:
                 sent = None if manifest is None else without_worker_state(manifest)
@@ -190,7 +191,8 @@ class LeaderElector:
                 manifest = way
 
     def _retry_until_elected(self, shard: int, avoid: str | None) -> None:
-        job, retry_s = self._job, _FIRST_RETRY_S
+        job = self._job
+        retry_s = _FIRST_RETRY_S
         try:
             while not job.lifecycle.stopped.is_set():
                 seen = self._changes

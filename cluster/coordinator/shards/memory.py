@@ -28,7 +28,8 @@ class MemoryForecast:
 
     def observe(self, status: ShardStatus, now_s: float) -> ShardStatus:
         """Record a shard leader's status, and return it with the time left."""
-        fill, samples = status.memory_fill, self._samples.get(status.shard)
+        fill = status.memory_fill
+        samples = self._samples.get(status.shard)
         if not samples or fill < samples[-1][1]:  # after a rollback or resharding
             samples = [(now_s, fill)]
         elif now_s - samples[-1][0] >= _WINDOW_S:
@@ -60,5 +61,6 @@ def memory_problem(status: ShardStatus) -> Problem | None:
 
 
 def _warning_level(status: ShardStatus) -> int:
-    fill, is_soon = status.memory_fill, (status.memory_full_in_s or math.inf) < _DAY_S
+    fill = status.memory_fill
+    is_soon = (status.memory_full_in_s or math.inf) < _DAY_S
     return 3 if fill >= 1 else 2 if fill >= 0.8 else int(fill >= 0.5 and is_soon)

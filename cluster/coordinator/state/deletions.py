@@ -24,7 +24,8 @@ class DeletionList:
     """Thread-safe. Changes raise JobBusyError or StoreError."""
 
     def __init__(self, store: JobStore, features: FeatureSpec) -> None:
-        self._store, self._features = store, features
+        self._store = store
+        self._features = features
         self._lock = threading.Lock()
         self.current = NO_DELETIONS
         # A write that fails may still take effect, so its version is not used again.

@@ -70,7 +70,8 @@ class Members:
     """A thread-safe registry of heartbeats, which also combines the workers' offsets and metrics."""
 
     def __init__(self, clock: Clock, workers: float = inf, replicas: float = inf) -> None:
-        self._worker_count, self._replica_count = workers, replicas
+        self._worker_count = workers
+        self._replica_count = replicas
         self._clock = clock
         self._changed = threading.Condition()
         # Time in which this process was paused does not count as silence of others.
@@ -108,7 +109,8 @@ class Members:
     def resize(self, workers: int, replicas: int) -> None:
         """Forget and ignore the processes beyond these numbers. The metrics of removed workers are kept."""
         with self._changed:
-            self._worker_count, self._replica_count = workers, replicas
+            self._worker_count = workers
+            self._replica_count = replicas
             self._workers = {n: beat for n, beat in self._workers.items() if n < workers}
             self._replicas = {n: beat for n, beat in self._replicas.items() if n < replicas}
 
@@ -165,8 +167,10 @@ class Members:
         """Return the merged state of all workers as reported so far, or None if there is none."""
         with self._merge_lock:
             with self._changed:
-                counting, now_s = self._counting, self._stopwatch.elapsed_s()
-                states, known = counting.states(), counting.merged
+                counting = self._counting
+                now_s = self._stopwatch.elapsed_s()
+                states = counting.states()
+                known = counting.merged
             is_known = (
                 known is not None
                 and len(states) == len(known.states)
@@ -183,7 +187,8 @@ class Members:
     def cached_merged_state(self) -> WorkerState | None:
         """Return the merged worker state, possibly cached. Use it for status reports, not checkpoints."""
         with self._changed:
-            known, reports = self._counting.merged, self._counting.last.values()
+            known = self._counting.merged
+            reports = self._counting.last.values()
             if (
                 known is not None
                 and self._stopwatch.elapsed_s() - known.at_s < max_metrics_age_s(len(reports))
@@ -200,7 +205,8 @@ class Members:
     def progress(self) -> tuple[int, int]:
         """Return the number of examples trained on, and the latest event time of the current assignments."""
         with self._changed:
-            carried, reports = self._counting.carried, self._counting.last.values()
+            carried = self._counting.carried
+            reports = self._counting.last.values()
             examples = sum(report.examples for report in (carried, *reports) if report is not None)
             return examples, max((report.event_ts_us for report in reports), default=0)
 

@@ -127,7 +127,8 @@ class WaitingProcess:
         `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
         the errors of take() except StoreInUseError.
         """
-        poll_s, free_since_s = 0.0, None
+        poll_s = 0.0
+        free_since_s = None
         while not stop.is_set():
             now_s = self._clock.monotonic_s()
             if now_s >= poll_s:
@@ -171,7 +172,8 @@ class WaitingProcess:
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         if self._fleet is not None:
             return self._fleet[0].replica_heartbeat(heartbeat)
-        models, held = self._models, self._record.held
+        models = self._models
+        held = self._record.held
         return DesiredReplicaState(
             _NO_LEADERS,
             publishing=held is None,
@@ -209,7 +211,8 @@ class WaitingProcess:
 
     def _apply_hold_if_any(self) -> bool:
         """Return whether publishing is paused or held, and if so serve the checkpoint for that."""
-        catalog, held = CheckpointCatalog(self._location), self._record.held
+        catalog = CheckpointCatalog(self._location)
+        held = self._record.held
         found = [] if held is None or held.checkpoint is None else [held.checkpoint]
         if is_publishing_paused(
             self._location
@@ -295,7 +298,8 @@ class WaitingProcess:
 
     @cached_property
     def _impression_sink(self) -> AppendRecords | None:
-        plan, settings = self._plan, self._plan.serve.impressions
+        plan = self._plan
+        settings = self._plan.serve.impressions
         if plan.open_topic is not None:
             return plan.open_topic()
         if settings is None or plan.events is None:

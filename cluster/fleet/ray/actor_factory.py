@@ -171,7 +171,8 @@ class ServingReplica(ReplicaActor):
 
     def standing(self) -> dict[str, Any]:
         """Return the replica's state for `trilith serve --replace`, in a format that any release reads."""
-        process, serve = self._process, self._plan.serve
+        process = self._process
+        serve = self._plan.serve
         return {
             "is_answering": process.is_serving,
             "is_behind": process.is_behind,
@@ -221,7 +222,8 @@ def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, l
 def _make_worker(
     job: JobText, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
 ) -> WorkerLoop:
-    plan, clock = job.plan(events_at).with_stored_model(learned), SystemClock()
+    plan = job.plan(events_at).with_stored_model(learned)
+    clock = SystemClock()
     start_tracing(plan.tracing, plan.name)
     warm_up(plan, duty="worker")
     return make_worker(
@@ -245,7 +247,8 @@ def _make_replica(
     number: int,
     run: int,
 ) -> ReplicaProcess:
-    clock, (name, address) = SystemClock(), node_name_and_address()
+    clock = SystemClock()
+    (name, address) = node_name_and_address()
     store = None if plan.store is None else open_location(plan.store.url)
     return make_replica(
         plan,

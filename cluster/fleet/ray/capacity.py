@@ -90,11 +90,13 @@ def free_resources_after_stop(
 
     `beside` lists what the job holds outside its placement groups.
     """
-    free, held = free_resources_by_node(), _held_resources(job, beside, but)
+    free = free_resources_by_node()
+    held = _held_resources(job, beside, but)
     found: dict[str, dict[str, float]] = {}
     for node in ray.nodes():
         if node["Alive"]:
-            now, given = free.get(node["NodeID"], {}), held[node["NodeID"]]
+            now = free.get(node["NodeID"], {})
+            given = held[node["NodeID"]]
             found[node["NodeID"]] = {
                 name: min(total, now.get(name, 0.0) + given[name])
                 for name, total in node["Resources"].items()
@@ -107,7 +109,8 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
 
     Ray reports free resources with a delay, so the result is capped by what all other groups leave.
     """
-    own, others = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
+    own = defaultdict[str, Counter[str]](Counter)
+    others = defaultdict[str, Counter[str]](Counter)
     for group in live_groups():
         held = own if group["name"] in groups else others
         for number, bundle in group["bundles"].items():

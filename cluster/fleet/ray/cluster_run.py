@@ -89,7 +89,8 @@ class ClusterRun:
         """
         poll: JobPoll | None = None
         lost_since_s: float | None = None
-        examples, quiet_polls = 0, 0
+        examples = 0
+        quiet_polls = 0
         while not stop.is_set():
             try:
                 poll = self._poll_coordinator()
@@ -142,7 +143,8 @@ class ClusterRun:
                 f"{self.job.name} could not be stopped cleanly, and will resume from its newest "
                 f"checkpoint next time: {error}"
             ) from error
-        self.ended_elsewhere, self._has_finished = outcome.is_handed_over, True
+        self.ended_elsewhere = outcome.is_handed_over
+        self._has_finished = True
         return outcome
 
     def detach(self) -> None:
@@ -220,7 +222,8 @@ class ClusterRun:
 
         poll = poll_once()
         if poll.result is not None:
-            self._result, self.ended_elsewhere = poll.result, True
+            self._result = poll.result
+            self.ended_elsewhere = True
             self._notify(
                 f"{self.job.name} is being replaced by another command; its replicas keep serving until "
                 "the new ones are ready"

@@ -90,7 +90,8 @@ class ActorCoordination:
 
     def _handle_heartbeat_timeout(self, error: ShardUnavailableError) -> None:
         """After a heartbeat timeout, ping the coordinator, and kill it if the ping also times out."""
-        before, self._process = self._process, None
+        before = self._process
+        self._process = None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
         longest_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())

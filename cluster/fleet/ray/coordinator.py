@@ -215,7 +215,8 @@ class CoordinatorActor:
 
     def _recent_progress(self, running: RunningJob, *, ended: bool) -> _Progress:
         """Return the training progress and the workers' seconds per stage. Large jobs cache both."""
-        job, now_s = running.coordinator.job, self._clock.monotonic_s()
+        job = running.coordinator.job
+        now_s = self._clock.monotonic_s()
         due_s, recent = self._recent
         if ended or recent[0] is None or now_s >= due_s:
             progress = running.progress(ended=ended) if self._step is None else None

@@ -34,7 +34,8 @@ def kill_job_actors(
 ) -> None:
     """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
     kept = {replica.name for replica in but} | ({events_name(job)} if keeps_events else set())
-    until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
+    until_s = clock.monotonic_s() + _GONE_S
+    pause = threading.Event()
     while names := [name for name in actor_names(job) if name not in kept]:
         # The coordinator sorts first, which keeps it from recreating the others.
         for name in names:

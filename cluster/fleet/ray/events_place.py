@@ -82,7 +82,8 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
 
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """
-    needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
+    needs = plan.cluster.resources.events
+    here = ray.get_runtime_context().get_node_id()
     written_s = _ask_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
     chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
     [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]

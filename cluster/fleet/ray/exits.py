@@ -15,10 +15,12 @@ if TYPE_CHECKING:
 
 def exit_causes(processes: Collection[ActorProcess]) -> dict[ActorProcess, str]:
     """Return why each of these processes has exited, if Ray has recorded that yet."""
-    nodes, exits = {node["NodeID"]: node for node in ray.nodes()}, recorded_exits()
+    nodes = {node["NodeID"]: node for node in ray.nodes()}
+    exits = recorded_exits()
     causes: dict[ActorProcess, str] = {}
     for process in processes:
-        node, (kind, detail) = nodes.get(process.node_id), exits.get(process, ("", ""))
+        node = nodes.get(process.node_id)
+        (kind, detail) = exits.get(process, ("", ""))
         machine = "its machine" if node is None else node_name(node)
         if kind == "NODE_OUT_OF_MEMORY":
             causes[process] = (

@@ -53,7 +53,8 @@ def monitor_head_node(
     stop = threading.Event()
 
     def watch() -> None:
-        heard_s, is_reported = clock.monotonic_s(), False
+        heard_s = clock.monotonic_s()
+        is_reported = False
         while not stop.wait(poll_s):
             now_s = clock.monotonic_s()
             if _accepts_connections(address):

@@ -94,7 +94,8 @@ def live_actors() -> Mapping[str, ActorProcess]:
 
 def actor_process(handle: object) -> ActorProcess | None:
     """Return the process of an actor, or None if it is not running."""
-    actors, own = _private_attr("ray._private.state", "actors", _WITHOUT_CAUSE), actor_id(handle)
+    actors = _private_attr("ray._private.state", "actors", _WITHOUT_CAUSE)
+    own = actor_id(handle)
     actor = {} if actors is None or own is None else actors(actor_id=own.hex())
     is_alive = actor.get("State") == "ALIVE"
     return ActorProcess(actor["Address"]["NodeID"], actor["Pid"]) if is_alive else None
@@ -235,7 +236,8 @@ def omit_dashboard_process() -> None:
 
 def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
     """Give the raylet its agents' ports, for which it waits only 15 s. Return a check of whether Ray took them."""
-    module, without = "ray._private.services", "Ray may fail to start on a busy machine"
+    module = "ray._private.services"
+    without = "Ray may fail to start on a busy machine"
     if (start := _private_attr(module, "start_ray_process", without)) is None:
         return lambda: False
     replaced: list[str] = []
@@ -259,7 +261,8 @@ def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
 
 def omit_uv_upload() -> None:
     """Keep Ray from uploading the current folder under `uv run`, unless the user has asked for that."""
-    module, name = "ray._private.ray_constants", "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    module = "ray._private.ray_constants"
+    name = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
     if name not in os.environ and _private_attr(module, name, "`uv run` may upload this folder"):
         setattr(import_module(module), name, False)
 

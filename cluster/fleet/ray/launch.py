@@ -151,7 +151,8 @@ class _JobLauncher:
                 else otherwise
             )
 
-        plan, place = self.job.config(), None
+        plan = self.job.config()
+        place = None
         try:
             if plan.needs_ingest_process and hasattr(handle, "events_place"):
                 # Ray may still be restarting the coordinator, if it was lost together with the events service.
@@ -265,7 +266,9 @@ class _JobLauncher:
         from trilith.cluster.fleet.ray.sharing import SharedPaths
         from trilith.cluster.fleet.ray.spreading import Spreader
 
-        name, cluster, clock = plan.name, plan.cluster, self.clock
+        name = plan.name
+        cluster = plan.cluster
+        clock = self.clock
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
             request.needs.num_cpus * request.processes for request in job_placements(name, cluster)
         )

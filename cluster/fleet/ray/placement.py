@@ -113,7 +113,8 @@ def replica_placements(
     """Return one request per replica beyond `kept`, or one for all if they must be apart."""
     first = max((numbers.stop for numbers in kept.values()), default=0)
     names = [replica_group_name(job, number) for number in range(first, plan.replicas or 0)]
-    what, needs = "more replicas" if first else "replicas", plan.resources.replica
+    what = "more replicas" if first else "replicas"
+    needs = plan.resources.replica
     if names and plan.replicas_apart == "required":  # Ray guarantees this only within one group
         return [PlacementRequest(names[0], what, needs, len(names), "required")]
     return [PlacementRequest(name, what, needs, 1, "preferred") for name in names]
@@ -200,7 +201,8 @@ def reserve_groups(
 
 def _wait_for_preferred_node(room: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
-    until_s, pause = clock.monotonic_s() + _RELEASE_S, threading.Event()
+    until_s = clock.monotonic_s() + _RELEASE_S
+    pause = threading.Event()
     while clock.monotonic_s() < until_s and room.preferred_node not in _nodes_with_capacity(
         room.bundles[0]
     ):
@@ -228,7 +230,8 @@ def _wait_for_groups(
     on_wait: Callable[[Sequence[PlacementRequest]], None] | None,
 ) -> None:
     began_s = clock.monotonic_s()
-    waiting, reported = list(groups), False
+    waiting = list(groups)
+    reported = False
     while waiting:
         waited_s = clock.monotonic_s() - began_s
         missing = merge_requests([request for request, _ in waiting])
@@ -262,7 +265,8 @@ def release_groups(job: str, names: Sequence[str] | None = None) -> None:
 
 def wait_until_released(names: Sequence[str], clock: Clock) -> bool:
     """Wait until Ray has removed the named placement groups. Return False on timeout."""
-    until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
+    until_s = clock.monotonic_s() + _GONE_S
+    pause = threading.Event()
     while _all_group_names().intersection(names):
         if clock.monotonic_s() >= until_s:
             return False

@@ -148,7 +148,8 @@ def _start_ray() -> str:
 def _host_cluster(folder: str) -> None:
     """Run Ray, and print its address."""
     # Ray and its processes must not write to the pipe that carries the address.
-    pipe, address = os.dup(1), None
+    pipe = os.dup(1)
+    address = None
     os.dup2(2, 1)
     try:
         address = _start_ray()

@@ -88,7 +88,8 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
 
 
 def node_name(node: Mapping[str, Any]) -> str:
-    name, address = node.get("NodeName") or "", node["NodeManagerAddress"]
+    name = node.get("NodeName") or ""
+    address = node["NodeManagerAddress"]
     host = node.get("NodeManagerHostname") or address
     return f"{name if name and name != address else host} ({address})"
 
@@ -116,10 +117,8 @@ def _code_fault(response: Mapping[str, Any]) -> str | None:
     if response["trilith_fault"] is not None:
         return f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"
     if response["fingerprint"] != code_fingerprint():
-        other, own = (
-            format_fingerprint(response["fingerprint"]),
-            format_fingerprint(code_fingerprint()),
-        )
+        other = format_fingerprint(response["fingerprint"])
+        own = format_fingerprint(code_fingerprint())
         return (
             f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
             "every machine"

@@ -103,7 +103,8 @@ class RayFleet:
         self._clock = clock
         self._notify = notify
         self._watch = ActorWatcher(clock, notify, plan.hang_timeout_s, plan.start_timeout_s)
-        self._lock, self._scale_lock = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._scale_lock = threading.Lock()
         self._instances: list[tuple[ActorInstance, ...]] = []
         self._rows_bytes: dict[int, int | None] = {}
         workers, replicas = load_process_counts() or (plan.workers, plan.replicas or 0)
@@ -216,7 +217,8 @@ class RayFleet:
     def scaling(
         self, workers: int, replicas: int, deadline_s: float, requested: WaitReporter
     ) -> Iterator[Callable[[], None]]:
-        job, plan = self._job, replace(self._plan, workers=workers, replicas=replicas)
+        job = self._job
+        plan = replace(self._plan, workers=workers, replicas=replicas)
         if self._factory.run and find_replicas(job, but_run=self._factory.run):
             raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
         splits_group = any(replicas in numbers[1:] for numbers in replica_groups(job).values())
@@ -329,7 +331,8 @@ class RayFleet:
     def _wait_until_ready(
         self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
     ) -> None:
-        until_s, most_rows = self._clock.monotonic_s() + deadline_s, 0
+        until_s = self._clock.monotonic_s() + deadline_s
+        most_rows = 0
         while missing := [member for member in members if not _is_ready(member)]:
             up = [
                 member
@@ -339,7 +342,8 @@ class RayFleet:
             if (
                 rows := sum(member.greeting.status.rows for member in up)
             ) > most_rows:  # still loading
-                until_s, most_rows = self._clock.monotonic_s() + deadline_s, rows
+                until_s = self._clock.monotonic_s() + deadline_s
+                most_rows = rows
             is_hopeless = self._watch.is_closed or any(member.is_broken for member in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(
@@ -408,7 +412,9 @@ class RayFleet:
             self._watch.add([instance.member for instance in instances])
 
     def _new_workers(self, numbers: range) -> list[WatchedActor]:
-        job, make, needs = self._job, self._factory.worker_spec, self._plan.resources.worker
+        job = self._job
+        make = self._factory.worker_spec
+        needs = self._plan.resources.worker
         return [
             self._watched_actor(f"worker-{n}", make, n, needs, member_name(job, f"worker-{n}"), 0)
             for n in numbers
@@ -419,13 +425,15 @@ class RayFleet:
         return [self._watched_replica(number, groups) for number in numbers]
 
     def _watched_replica(self, number: int, groups: Mapping[str, range]) -> WatchedActor:
-        job, run = self._job, self._factory.run
+        job = self._job
+        run = self._factory.run
         places = (
             (group, numbers.index(number)) for group, numbers in groups.items() if number in numbers
         )
         group, bundle = next(places, (replica_group_name(job, 0), number))
         needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
-        name, actor = f"replica-{number}", replica_name(job, number, run)
+        name = f"replica-{number}"
+        actor = replica_name(job, number, run)
         return self._watched_actor(
             name, self._factory.replica_spec, number, needs, group, bundle, actor
         )

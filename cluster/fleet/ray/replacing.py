@@ -182,7 +182,8 @@ def _check_free_capacity(
     kept: Mapping[str, range],
     notify: Callable[[str], None],
 ) -> None:
-    job, resources = plan.name, plan.cluster.resources
+    job = plan.name
+    resources = plan.cluster.resources
     held = _ungrouped_resources(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
     free = free_resources_after_stop(job, held, but=kept)
     beside: list[tuple[str | None, str, ResourcesSection]] = []

@@ -104,10 +104,8 @@ class SharedPaths:
             return []
         from trilith.cluster.fleet.ray.actors import make_path_checker  # slow to import
 
-        witness, where = (
-            make_path_checker(self.job, Witness, chosen),
-            f"the check of {redact_url(url)}",
-        )
+        witness = make_path_checker(self.job, Witness, chosen)
+        where = f"the check of {redact_url(url)}"
         try:
             if not (offered := call_actor(where, witness, "offer", _CALL_S, kind, url)):
                 return None

@@ -71,7 +71,8 @@ class JobText:
         base = read_base_model_source(job)
         variables = [*referenced_variables(text), *token_env_variables(job.settings)]
         variables += () if base is None else referenced_variables(base.text)
-        store, init_from = _absolute_url(store), _absolute_url(init_from)
+        store = _absolute_url(store)
+        init_from = _absolute_url(init_from)
         shipped = cls(
             name=job.name,
             text=text,

@@ -130,7 +130,8 @@ class Spreader:
                 machines, quiet_s, may_improve = now, clock.monotonic_s() + _JOIN_S, True
             better = plan_layout() if may_improve and clock.monotonic_s() < until_s else None
             if better and (missing or better.crowded < count_colocated(self.placed_processes())):
-                layout, may_improve = better, False
+                layout = better
+                may_improve = False
                 raise _BetterLayoutError
 
         while requests:

@@ -80,7 +80,8 @@ class HangTimeout:
 
     def record_restart(self, now_s: float) -> None:
         """Record that the process is being restarted."""
-        self.times, self.last_s = self.times + 1, now_s
+        self.times = self.times + 1
+        self.last_s = now_s
 
 
 @dataclass(eq=False)
@@ -125,7 +126,8 @@ class ActorWatcher:
         self, clock: Clock, notify: Callable[[str], None], hang_s: float, start_s: float = 0.0
     ) -> None:
         """Create the watcher. `hang_s` is cluster.hang_timeout, and `start_s` is cluster.start_timeout."""
-        self._hang_timeout_s, self._start_timeout_s = hang_s, start_s
+        self._hang_timeout_s = hang_s
+        self._start_timeout_s = start_s
         # The processes whose cause of exit is not known yet, with the time of each exit.
         self._exited: dict[ActorProcess, tuple[WatchedActor, float]] = {}
         self._clock = clock
@@ -198,7 +200,8 @@ class ActorWatcher:
             self._changed.wait_for(
                 lambda: self._changes != self._seen_changes or self.is_closed, timeout_s
             )
-            changed, self._seen_changes = self._changes != self._seen_changes, self._changes
+            changed = self._changes != self._seen_changes
+            self._seen_changes = self._changes
             return changed
 
     def wait_up(self, members: Sequence[WatchedActor], timeout_s: float) -> list[WatchedActor]:
@@ -286,7 +289,8 @@ class ActorWatcher:
             member.handle = member.make()
             # In ps, Ray names a process after its latest call, and this call never returns.
             member.stay_call = member.handle.stay.options(name=member.actor).remote()
-            member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
+            member.hello_call = member.handle.hello.remote()
+            member.requested_s = polled_s
         except ArgumentError:  # an invalid job, which another attempt would not repair
             raise
         except (RayError, ValueError) as error:
@@ -302,7 +306,8 @@ class ActorWatcher:
         self._notify(f"{member.name} has not started after {begin_s:g} s; restarting it")
         self._kill_process(member)
         # The pending call may or may not reach the next process, so send a new one.
-        member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
+        member.hello_call = member.handle.hello.remote()
+        member.requested_s = polled_s
 
     def _explain_exits(self, polled_s: float) -> None:
         """Report why processes have exited. Ray records the cause some time after their calls have failed."""
@@ -337,7 +342,8 @@ class ActorWatcher:
         """Ping a live actor, or restart it if its last ping has timed out."""
         silent_s = polled_s - member.requested_s
         if member.hello_call is None and silent_s >= every_s and member.handle is not None:
-            member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
+            member.hello_call = member.handle.hello.remote()
+            member.requested_s = polled_s
         elif member.hello_call is not None:
             self._restart_if_silent(member, member.requested_s, polled_s)
 
@@ -354,7 +360,8 @@ class ActorWatcher:
         with self._changed:
             member.process, member.fault = None, f"no response for {longest_s:g} s"
             self._signal_change()
-        member.missed_s, member.has_hung = polled_s, True
+        member.missed_s = polled_s
+        member.has_hung = True
         member.hello_call = member.begun_s = None
         self._notify(
             f"{member.name} is hung (no response for {longest_s:g} s); restarting it. If its machine is "
@@ -387,12 +394,17 @@ class ActorWatcher:
         process: str = getattr(response, "identity", response).process
         with self._changed:
             is_new = member.process != process
-            member.greeting, member.fault, member.is_broken = response, None, False
-            member.process, member.failed_restarts = process, 0
+            member.greeting = response
+            member.fault = None
+            member.is_broken = False
+            member.process = process
+            member.failed_restarts = 0
             if is_new:
                 self._signal_change()
         if member.missed_s is not None:
-            member.missed_s, member.has_hung, member.cause = None, False, None
+            member.missed_s = None
+            member.has_hung = False
+            member.cause = None
             self._notify(f"{member.name} is up again")
         if is_new:
             member.where = actor_process(member.handle)
@@ -416,7 +428,8 @@ class ActorWatcher:
             if member.process is None and fault == member.fault:
                 return
             has_gone = member.process is not None and not self._is_ending
-            member.process, member.fault = None, fault
+            member.process = None
+            member.fault = fault
             self._signal_change()
         if has_gone:
             member.missed_s = self._polled_s

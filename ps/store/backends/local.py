@@ -256,7 +256,8 @@ class _DescriptorWriter:
         view = view.cast("B")
         while view:
             written = os.write(self._fd, view[:_SENT_BYTES])
-            view, self._written_bytes = view[written:], self._written_bytes + written
+            view = view[written:]
+            self._written_bytes = self._written_bytes + written
             if self._written_bytes - self._sent_bytes >= _SENT_BYTES:
                 self._start_writeback()
 

@@ -292,14 +292,17 @@ class _Upload:
             release_temporary_name(self._temporary_name or "")
 
     def _discard(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         # Otherwise the garbage collector would complete the upload.
         file.closed = True
         file.discard()
 
     def _upload_buffered(self) -> None:
         remote, path = self._remote, self._path
-        data, self._pieces, self._buffered_bytes = b"".join(self._pieces), [], 0
+        data = b"".join(self._pieces)
+        self._pieces = []
+        self._buffered_bytes = 0
 
         def upload_part() -> None:
             is_first = self._file is None

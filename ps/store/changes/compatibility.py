@@ -83,7 +83,8 @@ def find_incompatibilities(
         if name not in job.dense:
             found.append(f"dense variable {name} is in the store, not in the job")
             continue
-        before, now = migrate_dense_description(name, variable), job.dense[name]
+        before = migrate_dense_description(name, variable)
+        now = job.dense[name]
         found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
     return [*label_advice(stored, job), *found] if found else []
 
@@ -150,7 +151,8 @@ def _dense_differences(
     if stored.optimizer == job.optimizer == REGRESSION:
         return []
 
-    fits, is_as_large = can_adapt_dense(stored, job, names), stored.shape == job.shape
+    fits = can_adapt_dense(stored, job, names)
+    is_as_large = stored.shape == job.shape
     if is_as_large and not fits:
         return ["its stored weights were trained on none of the job's current inputs"]
     shapes = () if fits else (("shape", list(job.shape), list(stored.shape)),)

@@ -88,7 +88,8 @@ class DenseFit:
         change: ModuleChange | None = None,
     ) -> None:
         change = change or ModuleChange()
-        self._replaced, self._shifts = change.replaced, change.shifts
+        self._replaced = change.replaced
+        self._shifts = change.shifts
         self._names = names
         self._seed = specs[0].seed if specs else 0
         self._fits: dict[str, tuple[DenseSpec, Move]] = {}
@@ -247,7 +248,8 @@ def _axis_mappings(
 def _match_axis(stored: Parts, job: Parts, names: PartNames) -> AxisMatch | None:
     """Return the new and old indexes of the features in both layouts, or None if incompatible."""
     before = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
-    into, out_of = [], []
+    into = []
+    out_of = []
     for name, begin, extent in _with_start_offsets(job):
         old = names.stored_name(name)
         if old is None or old not in before:
@@ -283,7 +285,8 @@ def _weights_and_state_views(variable: DenseDelta, spec: DenseSpec) -> list[F32]
     # Imported lazily, because loading its kernels is too slow for offline commands.
     from trilith.ps.optimizers import QuantileSketch
 
-    weights, states = variable.weights, _states_per_weight(spec)
+    weights = variable.weights
+    states = _states_per_weight(spec)
     if isinstance(spec.optimizer, QuantileSketch):  # its state is stored row by row
         return [weights, *np.moveaxis(variable.state.reshape(*weights.shape, states), -1, 0)]
     kept = variable.state[: states * weights.size].reshape(states, *weights.shape)

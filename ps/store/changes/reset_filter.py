@@ -71,7 +71,8 @@ class ResetFilter:
         self._labels = labels
         self._widths = widths or {}
         self._sliced = sliced
-        self._renewed, self._seed = {table.name: table for table in renewed}, seed
+        self._renewed = {table.name: table for table in renewed}
+        self._seed = seed
         self.reslices = reslices
         self._slots: dict[str, list[int]] = {}
         for name in sorted(self._names):
@@ -192,7 +193,8 @@ def build_reset_filter(
     names = PartNames(stored.features, specs[0].features, reset)
     dropped = expand_reset_names(stored, reset)
     job = describe_model(specs)
-    renewed, seed = [], specs[0].seed
+    renewed = []
+    seed = specs[0].seed
     if resumes and (tables := scorer_tables(stored, job) & dropped):
         changed = feature_differences(stored.features or (), job.features or ())
         same = {f.reset_name for f in job.features or () if f.in_use and f.name not in changed}

@@ -174,7 +174,8 @@ def _changed_slots(
 
 def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> bool:
     """Return whether the job keeps the stacked regression, which would predict nonsense without its pair counts."""
-    before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
+    before = stored.tables.get(PAIRS)
+    now = job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
         return False
     return not dropped_regressions(stored, job) - {"floor"}
@@ -239,7 +240,8 @@ class TransferFilter(ResetFilter):
         return width, state_width if optimizer is None else optimizer.state_width(width)
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
-        kept, optimizer = self._reset_filter.convert(table, rows), self._optimizers.get(table)
+        kept = self._reset_filter.convert(table, rows)
+        optimizer = self._optimizers.get(table)
         if optimizer is None:
             return kept
         # Imported lazily, because loading its kernels is too slow for offline commands.

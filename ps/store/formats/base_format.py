@@ -224,11 +224,13 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
 def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
     offset = PRELUDE_BYTES
     for name, table in footer.read_named_entries("footer table", 4):
-        width, state_width = table.read_int(most=_MAX_WIDTH), table.read_int(most=_MAX_WIDTH)
+        width = table.read_int(most=_MAX_WIDTH)
+        state_width = table.read_int(most=_MAX_WIDTH)
         sections = []
         first = 0
         for section in table.read_entries("footer section", 3):
-            end, rows = section.read_int(most=BUCKETS), section.read_int(most=_MAX_ROWS)
+            end = section.read_int(most=BUCKETS)
+            rows = section.read_int(most=_MAX_ROWS)
             if end <= first:
                 raise table.corruption_error(
                     f"{name!r} has the invalid bucket range [{first}, {end})"

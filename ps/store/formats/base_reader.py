@@ -156,7 +156,8 @@ class BaseReader:
     ) -> Iterator[tuple[str, TableDelta]]:
         """Yield (table name, rows) for the rows in a range of hash buckets, one file section at a time."""
         for loaded in self.sections(first_bucket, end_bucket, tables):
-            section, rows = loaded.section, loaded.rows
+            section = loaded.section
+            rows = loaded.rows
             if section.first_bucket < first_bucket or section.end_bucket > end_bucket:
                 rows = rows_in_buckets(rows, first_bucket, end_bucket)
             yield loaded.table, rows

@@ -68,7 +68,8 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
         raise CorruptFileError(
             name, f"the file is truncated: it has {len(data):,} of {whole:,} bytes"
         )
-    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    content = data[:-_CHECKSUM_BYTES]
+    checksum = data[-_CHECKSUM_BYTES:]
     found = xxhash.xxh3_128_digest(content)
     if found != checksum:
         raise CorruptFileError(

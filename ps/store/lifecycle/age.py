@@ -63,7 +63,8 @@ class CheckpointAges:
         """Stop tracking checkpoints that are missing from this full listing of the store."""
         if not newest_first:
             return
-        kept, newest = {manifest.at for manifest in newest_first}, age_sort_key(newest_first[0].at)
+        kept = {manifest.at for manifest in newest_first}
+        newest = age_sort_key(newest_first[0].at)
         for at in list(self._created_s):
             # Checkpoints written after the listing are not in it yet.
             if at not in kept and age_sort_key(at) < newest:

@@ -387,7 +387,8 @@ class Maintenance:
 
     def _measure_store(self) -> list[tuple[ShardChain, int, list[int]]]:
         """List the store. Return each shard's chain with the sizes of its base snapshot and its blocks."""
-        chains, before = self._writer.chains, self._bytes_since_base
+        chains = self._writer.chains
+        before = self._bytes_since_base
         sizes = self.stored.recount(self._location)
         found = [
             (
@@ -408,7 +409,8 @@ class Maintenance:
         2. Write the new files, each atomically.
         3. Start future manifests from the new files. Existing manifests do not change.
         """
-        policy, after = self._policy, self._policy.compact_after
+        policy = self._policy
+        after = self._policy.compact_after
         crash_point("compaction.plan")
         sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]
         plans = [

@@ -87,7 +87,8 @@ def merge_runs(
     """Write each run of blocks as one file, and return the chain's new blocks. Raises as read_block() does."""
     blocks: list[Cursor] = []
     for run in runs:
-        at, is_merged = merged_block_cursor(run[-1]), len(run) > 1
+        at = merged_block_cursor(run[-1])
+        is_merged = len(run) > 1
         if is_merged:
             block = merge_blocks([read_block(location, shard, cursor) for cursor in run])
             try:  # an earlier writer may have used the name, possibly for another run

@@ -251,7 +251,8 @@ def _group_by_memory_budget(
         needed = piece.changed * changed_row_bytes(*shapes[piece.table])
         if window and used + needed > memory_bytes:
             yield window
-            window, used = [], 0
+            window = []
+            used = 0
         window.append(piece)
         used += needed
     if window:
@@ -289,7 +290,8 @@ def _write_sections(
     on_section: Callable[[int], None],
 ) -> None:
     """Write consecutive sections of one table, applying the changes to the old snapshot's rows."""
-    first, end = pieces[0].first_bucket, pieces[-1].end_bucket
+    first = pieces[0].first_bucket
+    end = pieces[-1].end_bucket
     overlay = Overlay(source.changes.get(table) or ChangeSet(*shape, first, end))
     base = source.chain.base
     old = iter(() if base is None else base.sections(first, end, {table}))

@@ -186,7 +186,8 @@ def _add_names_and_counters(
     """Add each feature ID's original string and statistics, read from `tables`, to the inspected rows."""
     names = read_checkpoint_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
-    now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features
+    now_s = manifest.event_ts_us // _MICROSECONDS
+    features = manifest.description.features
     for table, rule in counter_tables(manifest).items():
         for at, row in enumerate(rows if table in tables else ()):
             if len(own := tables[table].weights[tables[table].fids == row.fid]):

@@ -124,7 +124,8 @@ def _restore_from_chain(
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
-    spec, base = shard.spec, chain.base
+    spec = shard.spec
+    base = chain.base
     if base is not None:
         wanted = [name for name in base.tables if name not in reset_filter]
         rows = {name: base.tables[name].row_count for name in wanted}

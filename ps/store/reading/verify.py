@@ -179,7 +179,8 @@ class _Verification:
 
     def verify_files(self, files: dict[str, int]) -> None:
         """Read and verify base snapshots and block files. `files` maps names to sizes."""
-        done, total = 0, sum(files.values())
+        done = 0
+        total = sum(files.values())
         for name, size in sorted(files.items()):
             self._run_check(name, partial(self._read_data_file, name))
             done += size
@@ -213,7 +214,8 @@ class _Verification:
         from trilith.ps.store.formats.base_reader import BaseReader
         from trilith.ps.store.formats.block_file import read_block
 
-        shard, at = parse_shard_number(name), parse_cursor(name)
+        shard = parse_shard_number(name)
+        at = parse_cursor(name)
         if shard is None or at is None:
             raise CorruptFileError(
                 name,

@@ -31,7 +31,8 @@ def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Delet
     version, fields = newer
     deletions = Deletions(version=version)
     for entry in fields.read_entries("column", 2):
-        column, data = entry.read_str(), entry.read_bytes()
+        column = entry.read_str()
+        data = entry.read_bytes()
         if not data or len(data) % 16:
             raise entry.corruption_error("does not have one epoch for each ID")
         deletions.ids[column], deletions.purged_at[column] = np.split(np.frombuffer(data, "<u8"), 2)
@@ -53,7 +54,8 @@ def follow_deletions(
     store: Callable[[], Location], on_change: Callable[[Deletions], None]
 ) -> Iterator[None]:
     """Poll a store in a thread for the duration of the context, for a process without a coordinator."""
-    stop, known = threading.Event(), NO_DELETIONS
+    stop = threading.Event()
+    known = NO_DELETIONS
 
     def read() -> None:
         nonlocal known

@@ -34,7 +34,9 @@ class StoredGraphs:
     def __init__(
         self, store: Callable[[], Location], clock: Clock, wait: Callable[[float], object]
     ) -> None:
-        self._store, self._clock, self._wait = store, clock, wait
+        self._store = store
+        self._clock = clock
+        self._wait = wait
 
     def read(self, key: str) -> bytes | str | None:
         """Return a stored result, or None if it is missing or damaged."""

@@ -249,7 +249,8 @@ class Lease:
         still held under the old or the new token.
         """
         self.check()
-        now_us, token = self._clock.now_us(), self.fencing_token + 1
+        now_us = self._clock.now_us()
+        token = self.fencing_token + 1
         record = replace(self._record, fencing_token=token, taken_us=now_us, renewed_us=now_us)
         self._attempted_token = token
         if self._location.create(lease_name(token), encode_lease(record)):
@@ -360,7 +361,8 @@ class _StoreLock:
 
     def release(self) -> None:
         """Release the lock. Safe to call twice."""
-        fd, self._fd = self._fd, None
+        fd = self._fd
+        self._fd = None
         if fd is not None:
             os.close(fd)
 

@@ -28,7 +28,8 @@ def read_withdrawals(location: Location, known: Withdrawals | None = None) -> Wi
     changes = []
     # The ended withdrawals come last, because earlier releases neither write nor read them.
     for is_withdrawn in (True, False) if fields.length > 2 else (True,):
-        keys, times = fields.read_bytes(), fields.read_bytes()
+        keys = fields.read_bytes()
+        times = fields.read_bytes()
         if len(keys) != len(times) or len(keys) % 8:
             raise fields.corruption_error("does not have one time for each item")
         times_us = np.frombuffer(times, "<i8")

@@ -27,9 +27,11 @@ class InlineChooser:
     """Chooses slates with an engine's current model. Not thread-safe."""
 
     def __init__(self, engine: Engine, serve: ServeSection) -> None:
-        spec, self._random_share = engine.predictor.spec, serve.random_share
+        spec = engine.predictor.spec
+        self._random_share = serve.random_share
         given = spec, serve.max_candidates, serve.max_ids
-        self._engine, self._rules = engine, build_query_rules(*given)
+        self._engine = engine
+        self._rules = build_query_rules(*given)
         self._reader = FastPathReader(*given) if FastPathReader.can_read(spec) else None
         self._columns = {*self._rules.fields, *self._rules.also, *self._rules.histories}
 
@@ -52,7 +54,8 @@ class InlineChooser:
         named = None if explore is None else request.explore
         explore = decode_exploration(named, request.places, predictor.default_policy)
         wanted = SlateRequest(explore, request_id, self._random_share)
-        time, now_us = self._engine.spec.examples.event_time, self._engine.clock.now_us()
+        time = self._engine.spec.examples.event_time
+        now_us = self._engine.clock.now_us()
         if isinstance(time, EventTimeSpec) and record_value(context, time.column) is not None:
             now_us = record_time_us(context, time, "predicted")
         features = None

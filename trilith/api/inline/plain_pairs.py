@@ -45,16 +45,24 @@ class PlainPairs:
     ) -> None:
         counts = features.pair_counts
         assert counts is not None  # noqa: S101  # the caller checks it
-        self._steps, self._rows = steps, (table := shard.table(counts.table).rows)
-        self._fids, self._numbers, inputs = fids.data, numbers, counts.dense_input_slice(numbers)[0]
-        self._inputs, self._unread = inputs.data, np.full_like(inputs, math.nan).data
+        self._steps = steps
+        self._rows = (table := shard.table(counts.table).rows)
+        self._fids = fids.data
+        self._numbers = numbers
+        inputs = counts.dense_input_slice(numbers)[0]
+        self._inputs = inputs.data
+        self._unread = np.full_like(inputs, math.nan).data
         self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
         codes, arguments = counts.key_arguments(numbers)
-        self._codes, keys = codes[0].data, arguments[-1][0]
-        rows, places = np.ones((len(keys), counts.width), np.float32), np.arange(len(keys))[None]
+        self._codes = codes[0].data
+        keys = arguments[-1][0]
+        rows = np.ones((len(keys), counts.width), np.float32)
+        places = np.arange(len(keys))[None]
         negative, positive = np.ones((2, *rows.shape), np.float32)
         negative[:, -1] = 0
-        self._negative, self._positive, self._keys = negative.ravel(), positive.ravel(), keys
+        self._negative = negative.ravel()
+        self._positive = positive.ravel()
+        self._keys = keys
         self._buffers = buffers = [array.copy() for array in scratch()]
         self._reads = [
             _bind_kernel(write_pair_keys, *arguments),
@@ -73,7 +81,8 @@ class PlainPairs:
                 counts.prior,
             ),
         ]
-        self._columns, self._logit = np.arange(numbers.shape[1]), np.zeros(1, np.float32)
+        self._columns = np.arange(numbers.shape[1])
+        self._logit = np.zeros(1, np.float32)
         self._float32: Any = self._logit.data
         weights = steps.dense_weights(STACKING)
         self._stack = _bind_kernel(
@@ -82,12 +91,15 @@ class PlainPairs:
         fixed = table.arrays, table.layout, table.policies
         varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
-        self._count, self._max_rows = partial(add, *fixed), counts.max_rows
-        self._event_ts_us, self._now_s = -math.inf, 0
+        self._count = partial(add, *fixed)
+        self._max_rows = counts.max_rows
+        self._event_ts_us = -math.inf
+        self._now_s = 0
         # The regression changes only every few hundred examples, so they are sent to it together.
         self._pending: list[Any] = []
         # The latest record that was read, and its results.
-        self._given, self._record = numbers[0, : counts.first].data, b""
+        self._given = numbers[0, : counts.first].data
+        self._record = b""
         self._prediction: float | None = None
         self._core_logit = self._corrected = 0.0
         self.flush()
@@ -96,7 +108,8 @@ class PlainPairs:
         """Write the record's pair counts to its numbers, unless they are there from its prediction."""
         record = self._fids.tobytes() + self._given.tobytes()
         if record != self._record:
-            self._record, self._prediction = record, None
+            self._record = record
+            self._prediction = None
             for code, field in self._members:
                 self._codes[code] = self._fids[field]
             self._inputs[:] = self._unread
@@ -106,7 +119,8 @@ class PlainPairs:
     def apply_correction(self, prediction: float) -> float:
         """Return the core's prediction with the regression's correction."""
         if prediction != self._prediction:
-            bounded, float32 = prediction, self._float32
+            bounded = prediction
+            float32 = self._float32
             if not 1e-12 < bounded < 1 - 1e-9:  # as in model.stages.platt.log_odds()
                 bounded = min(max(bounded, 1e-12), 1 - 1e-9)
             float32[0] = self._core_logit = math.log(bounded / (1 - bounded))
@@ -134,7 +148,8 @@ class PlainPairs:
             if (now_s := self._steps.now_s) != self._now_s:
                 self._rows.advance_clock(now_s)
                 self._now_s = now_s
-        rows, keys = self._rows, self._keys
+        rows = self._rows
+        keys = self._keys
         if rows.is_closed:  # all keys get the same amounts
             keys = keys[rows.filter_writable(keys)]
         self._count(
@@ -145,7 +160,8 @@ class PlainPairs:
 
     def flush(self) -> None:
         """Send the pending examples to the regression, and prepare for the next ones."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         if pending:
             self._steps.apply({STACKING: self._pending_samples(pending)})
         self._until_step = examples_until_update(self._steps.dense_state(STACKING), self._link)
@@ -166,7 +182,8 @@ class NumericPairs(PlainPairs):
     ) -> None:
         self._link = model.loss.link
         super().__init__(*given)
-        self._loss, [self._stage] = cast("NumericLoss", model.loss), model.corrections
+        self._loss = cast("NumericLoss", model.loss)
+        [self._stage] = model.corrections
         # The stage needs the label statistics from before the core trains on the record.
         self._current = {
             name: dense[name] for name in (self._loss.variable, extremes_variable_name())
@@ -184,7 +201,8 @@ class NumericPairs(PlainPairs):
         return self._loss.predictions(self._stage.apply(self._logit, self._given_to_stage)).item()
 
     def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
-        found, given = self.apply_correction(prediction), self._given_to_stage
+        found = self.apply_correction(prediction)
+        given = self._given_to_stage
         self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
         labels = np.array([label], np.float32)
         known = self._before[self._loss.variable]

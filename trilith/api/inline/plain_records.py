@@ -68,10 +68,13 @@ class PlainRecords:
         self._numbers = [
             *enumerate(feature.columns[0] for feature in features.dense if feature.columns)
         ]
-        self._label, self._loss, self._layout = label.column, label.loss, features.layout
+        self._label = label.column
+        self._loss = label.loss
+        self._layout = features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
         self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # labels that need no decoding
-        self._shard, self._model = engine.shards[0], Pipeline.from_model(engine.spec.make_model())
+        self._shard = engine.shards[0]
+        self._model = Pipeline.from_model(engine.spec.make_model())
         # Views into the shard's dense variables. finish() invalidates these views.
         self._dense: Mapping[str, F32] = {}
         self._variables = list(self._model.dense_shapes())
@@ -80,8 +83,10 @@ class PlainRecords:
         self._run_floor = compiled_for(train_floor, (self._sample[0], self._sample))
         self._fids = np.zeros(len(self._ids), np.uint64)
         self._fid_cells = self._fids.data
-        dense, labels = np.zeros((1, features.dense_width), np.float32), np.zeros(1, np.float32)
-        spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
+        dense = np.zeros((1, features.dense_width), np.float32)
+        labels = np.zeros(1, np.float32)
+        spans = (Span("", 0, 1),)
+        times = np.zeros(1, np.int64)
         self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
@@ -93,12 +98,11 @@ class PlainRecords:
     @classmethod
     def from_engine(cls, engine: Engine, learner: Learner) -> PlainRecords | None:
         """Return the fast path for an engine, or None if its model needs the general path."""
-        spec, examples = engine.spec, engine.spec.examples
-        features, label, model = (
-            examples.features,
-            examples.label,
-            Pipeline.from_model(spec.make_model()),
-        )
+        spec = engine.spec
+        examples = engine.spec.examples
+        features = examples.features
+        label = examples.label
+        model = Pipeline.from_model(spec.make_model())
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.held, features.recommended),
@@ -194,7 +198,8 @@ class PlainRecords:
 
     def finish(self, span: Span) -> None:
         """Advance the shard's stream offset past the records trained on since the last call."""
-        steps, self._steps = self._steps, None
+        steps = self._steps
+        self._steps = None
         if self._pairs is not None:
             self._pairs.flush()
             self._pairs = None
@@ -236,8 +241,10 @@ class PlainRecords:
 
     def _predict_with_defaults(self) -> float | None:
         """Predict with the initial weights for IDs that have no row, as a server does."""
-        fids, indexes = self._fids, np.arange(len(self._fids))
-        rows, dense = self._shard.table(self._example.table).pull(fids), self._dense
+        fids = self._fids
+        indexes = np.arange(len(self._fids))
+        rows = self._shard.table(self._example.table).pull(fids)
+        dense = self._dense
         given = Candidates(
             self._layout, 1, indexes, 0, indexes, fids, rows, self._batch.dense, dense
         )

@@ -51,7 +51,8 @@ def whole_slates(
 def _score_chunks(
     engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]
 ) -> Predictions:
-    scorer, outputs = StoredScorer(engine.predictor), len(reader.answers)
+    scorer = StoredScorer(engine.predictor)
+    outputs = len(reader.answers)
     records: list[I64] = [np.empty(0, np.int64)]
     values: list[F32] = [np.empty((0, outputs), np.float32)]
     rejected: dict[int, str] = {}

@@ -47,7 +47,9 @@ class InlineRecommender:
                 "this model has no item feature to recommend; use Model('recommender', user=..., "
                 "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
             )
-        self._engine, self._recommender, self._served = engine, found, served
+        self._engine = engine
+        self._recommender = found
+        self._served = served
         found.retriever.before_scan = self._refresh_catalog
         found.items.original_values = engine.ids.strings
         self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
@@ -80,7 +82,8 @@ class InlineRecommender:
 
     def recommend(self, request: pb.RecommendRequest) -> Recommendation:
         """Return the response to a request. Raises BadRequestError."""
-        engine, recommender = self._engine, self._recommender
+        engine = self._engine
+        recommender = self._recommender
         context = parse_context_query(request, self._rules, engine.clock.now_us())
         recommender.retriever.before_request()
         best = recommender.recommend(request, context)

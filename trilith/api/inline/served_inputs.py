@@ -25,7 +25,9 @@ class ServedInputs:
     """The inputs of the latest responses, by request ID. `column` is the name of their packed column."""
 
     def __init__(self, column: str, width: int) -> None:
-        self.column, self._width, self._items = column, width, 0
+        self.column = column
+        self._width = width
+        self._items = 0
         self._requests: OrderedDict[str, tuple[Sequence[str], F32]] = OrderedDict()
 
     def __bool__(self) -> bool:
@@ -39,10 +41,8 @@ class ServedInputs:
 
     def lookup(self, request_ids: Column, items: Column) -> Column:
         """Return the packed inputs of some records, with null for those that match no response."""
-        values, is_lacking = (
-            np.zeros((len(items), self._width), np.float32),
-            np.ones(len(items), np.bool_),
-        )
+        values = np.zeros((len(items), self._width), np.float32)
+        is_lacking = np.ones(len(items), np.bool_)
         pairs = zip(
             as_strings(request_ids)[0].to_pylist(), as_strings(items)[0].to_pylist(), strict=True
         )

@@ -47,8 +47,10 @@ class SingleRecords:
     """The one-record interface of an engine. Call flush() before using the engine in any other way."""
 
     def __init__(self, engine: Engine) -> None:
-        spec, examples = engine.spec, engine.spec.examples
-        self._engine, self._shard = engine, engine.shards[0]
+        spec = engine.spec
+        examples = engine.spec.examples
+        self._engine = engine
+        self._shard = engine.shards[0]
         self._learner = engine.learners.make_learner(engine.client)
         self._columns = source_columns(examples, spec.train)
         if examples.impressions is not None:
@@ -118,7 +120,8 @@ class SingleRecords:
         if self._plain is None:
             return
         with deferred_interrupts():
-            unscored, self._unscored = self._unscored, []
+            unscored = self._unscored
+            self._unscored = []
             records, times, *predictions = (unscored[at::_ENTRIES] for at in range(_ENTRIES))
             self._offset += len(records)
             self._plain.finish(Span(_PARTITION, self._offset - len(records), self._offset))
@@ -131,7 +134,8 @@ class SingleRecords:
     def _has_deleted_id(self, record: Record) -> bool:
         from trilith.worker.stream.deleted_records import drop_deleted_records
 
-        engine, batch = self._engine, self._micro_batch([record], [0])
+        engine = self._engine
+        batch = self._micro_batch([record], [0])
         return drop_deleted_records(batch, engine.spec.examples, engine.deletions.ids).skipped > 0
 
     def _train_batch(self, records: MicroBatch) -> None:
@@ -168,13 +172,15 @@ class SingleRecords:
 
         If the model has no time column, the time is derived from the number of records.
         """
-        trained, time = self._shard.trained, self._time
+        trained = self._shard.trained
+        time = self._time
         if time is None:
             return self._clock.start_us + trained.records * self._clock.step_us
         if record_value(record, time.column) is None:
             return trained.event_ts_us
         found = record_time_us(record, time, "trained on")
-        doubted, self._doubted_us = self._doubted_us, None
+        doubted = self._doubted_us
+        self._doubted_us = None
         if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
             return found
         if doubted is not None and abs(found - doubted) <= self._max_jump_us:

@@ -135,7 +135,8 @@ class ReceiveFirstExecutor:
 
     def take_late_flag(self) -> bool:
         """Return whether any call has arrived too late to meet its deadline since the previous check."""
-        was_late, self._was_late = self._was_late, False
+        was_late = self._was_late
+        self._was_late = False
         return was_late
 
     def wait(

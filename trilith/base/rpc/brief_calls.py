@@ -37,7 +37,8 @@ class FastCallStreak:
 
     def record(self, began_s: float) -> None:
         """Count a call that has just ended, without the time that it waited for the previous one."""
-        began_s, self._ended_s = max(began_s, self._ended_s), self._clock.monotonic_s()
+        began_s = max(began_s, self._ended_s)
+        self._ended_s = self._clock.monotonic_s()
         self._calls = self._calls + 1 if self._ended_s - began_s < BRIEF_S else 0
 
 

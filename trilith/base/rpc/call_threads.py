@@ -66,7 +66,8 @@ class ScheduledCall:
 
     def run(self) -> None:
         """Run the work and drop the reference to it."""
-        work, self.work = self.work, None
+        work = self.work
+        self.work = None
         try:
             if work is not None:
                 work()
@@ -157,7 +158,8 @@ class CallThreadPool:
     def shutdown(self) -> None:
         """Stop the idle threads. The other threads exit after the server ends their calls."""
         with self._lock:
-            idle, self._idle_workers = self._idle_workers, []
+            idle = self._idle_workers
+            self._idle_workers = []
         for worker in idle:
             worker.wake.release()
 
@@ -202,7 +204,8 @@ class CallThreadPool:
         """Finish a call and wait for the next one. Return None if the thread should exit."""
         following = None
         with self._lock:
-            is_counted, job.is_counted = job.is_counted, False
+            is_counted = job.is_counted
+            job.is_counted = False
             if job.is_busy:
                 self._busy_count -= 1
                 self._busy_long_count -= not job.is_brief

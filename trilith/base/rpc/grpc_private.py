@@ -54,7 +54,8 @@ class NewCall:
 
     def __init__(self, run: Callable[..., Any], args: tuple[Any, ...]) -> None:
         """Wrap the arguments that gRPC passed to the pool's submit()."""
-        self._run, self._args = run, args
+        self._run = run
+        self._args = args
         _, self._event, self._state, self.behavior, *_ = args
 
     @property
@@ -94,7 +95,8 @@ class NewCall:
         state, token = self._state, _server._RECEIVE_MESSAGE_TOKEN  # noqa: SLF001
 
         def on_message(done: Any) -> tuple[Any, Any]:
-            finished, callbacks = None, ()
+            finished = None
+            callbacks = ()
             try:
                 body = done.batch_operations[0].message()
                 with state.condition:

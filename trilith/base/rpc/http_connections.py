@@ -43,7 +43,9 @@ class ReloadingTlsContext:
     def __init__(self, tls: Tls) -> None:
         if not isinstance(tls.cert, Path) or not isinstance(tls.key, Path):
             raise SpecError("TLS needs a certificate file and a key file; set both")
-        self._cert, self._key, self._ca = tls.cert, tls.key, tls.ca
+        self._cert = tls.cert
+        self._key = tls.key
+        self._ca = tls.ca
         self._files = WatchedFiles(
             [file for file in (*self._cert_and_key, tls.ca) if isinstance(file, Path)]
         )
@@ -202,7 +204,8 @@ class HttpConnections:
 
     async def close(self, grace_s: float) -> bool:
         """Stop accepting, and close each connection once idle. Return whether all finished within grace_s."""
-        listeners, self._listeners = self._listeners, []
+        listeners = self._listeners
+        self._listeners = []
         for listener in listeners:
             self._loop.remove_reader(listener)
             self._accept(listener, self._max_connections)  # closing would reset pending connections
@@ -219,7 +222,8 @@ class HttpConnections:
 
     def _close_idle(self) -> bool:
         """Close idle connections, and return whether any remaining connection is worth waiting for."""
-        new_since_s, is_any_left = self.clock.monotonic_s() - _FIRST_REQUEST_S, False
+        new_since_s = self.clock.monotonic_s() - _FIRST_REQUEST_S
+        is_any_left = False
         for connection in list(self._connections.values()):
             if connection.state is _State.IDLE or (
                 connection.state is _State.NEW and connection.opened_s < new_since_s

@@ -164,10 +164,8 @@ class HttpAdmissionControl:
 
     async def _read_body(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            why, status = (
-                "compressed request bodies are not supported; send the body uncompressed",
-                HTTPStatus(415),
-            )
+            why = "compressed request bodies are not supported; send the body uncompressed"
+            status = HTTPStatus(415)
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
         self._check_size(endpoint, request.content_length or 0)
         parts: list[bytes] = []

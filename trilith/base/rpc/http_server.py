@@ -107,7 +107,8 @@ class HttpServer:
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
         self.mark_not_ready()
-        reported, self._grace_s = self._grace_s, None
+        reported = self._grace_s
+        self._grace_s = None
         if reported is not None:
             reported.get_loop().call_soon_threadsafe(reported.set_result, grace_s)
 

@@ -251,7 +251,8 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
                 context,
                 "this server has reached its memory limit for in-flight requests; try again in a moment",
             )
-        decode, work = handler.request_deserializer, handler.unary_unary
+        decode = handler.request_deserializer
+        work = handler.unary_unary
         if hasattr(work, ASIDE):
             self._threads.detach(self._threads.current_call)
             return work(self._decode_request(method, decode, request.body, context), context)
@@ -335,7 +336,8 @@ class _DecodeErrorLog:
             self._count += 1
             if now_s < self._next_log_s:
                 return
-            count, self._count = self._count, 0
+            count = self._count
+            self._count = 0
             self._next_log_s = now_s + _LOG_EVERY_S
         logger.warning(
             "rejected %d undecodable request(s) since the last warning; the latest was %s from %s: %s",

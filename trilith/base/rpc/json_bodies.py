@@ -56,7 +56,8 @@ def check_container_count(body: bytes) -> None:
 
 def _count_outside_strings(body: bytes, character: bytes) -> int:
     characters = np.frombuffer(body.replace(b"\\\\", b"").replace(b'\\"', b""), np.uint8)
-    count, in_string = 0, False
+    count = 0
+    in_string = False
     for start in range(0, len(characters), _COUNTED_AT_ONCE):
         part = characters[start : start + _COUNTED_AT_ONCE]
         inside = np.logical_xor.accumulate(part == ord('"')) ^ in_string

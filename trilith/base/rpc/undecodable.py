@@ -75,7 +75,8 @@ class _WireWalker:
         while at < end and self._fields_left:
             self._fields_left -= 1
             tag, at = self._read_varint(at, end)
-            number, wire = tag >> 3, tag & 7
+            number = tag >> 3
+            wire = tag & 7
             field = kind.fields_by_number.get(number)
             name = f"field {number}" if field is None else field.name
             if field is not None and is_repeated(field):

@@ -41,7 +41,8 @@ class WebServer(HttpServer):
         shares_port: bool = False,
     ) -> None:
         super().__init__((), SystemClock(), tls)
-        self._app, self._max_connections = app, _MAX_CONNECTIONS
+        self._app = app
+        self._max_connections = _MAX_CONNECTIONS
         self.start(host, port, shares_port=shares_port)
 
     def close(self) -> None:

@@ -85,10 +85,12 @@ def inspect_fid(
     """
     feature, _, value = fid.partition(":")
     if not value or not feature or feature.isdigit():
-        number, named = parse_fid(fid), None
+        number = parse_fid(fid)
+        named = None
     else:
         # Use a placeholder slot, in which an older job that ignores feature names finds nothing.
-        number, named = parse_fid(f"{_LAST_SLOT}:{value}"), feature
+        number = parse_fid(f"{_LAST_SLOT}:{value}")
+        named = feature
     job = session.running_job_client() if at is None else None
     with show_progress("reading"):
         if job is not None:
@@ -163,7 +165,8 @@ def parse_fid(text: str) -> int:
             f"{text!r} is not a feature ID (fid): give a 64-bit integer, or SLOT:VALUE such as 3:42 or "
             f"3:Drama, where SLOT is a number up to {_LAST_SLOT} or a feature name"
         )
-    slot, value = int(pair[1]), pair[2]
+    slot = int(pair[1])
+    value = pair[2]
     if _INTEGER.fullmatch(value) and int(value) <= _LAST_IDENTITY:
         return slot << IDENTITY_BITS | int(value)
     # Imported late because it takes longer to load than the rest of the command.
@@ -245,7 +248,8 @@ def render_slots(slots: Sequence[InspectedSlot]) -> Any:
         return "no table has that slot"
     parts: list[Any] = []
     for slot in slots:
-        oldest, newest = _format_time(slot.oldest_seen_s), _format_time(slot.newest_seen_s)
+        oldest = _format_time(slot.oldest_seen_s)
+        newest = _format_time(slot.newest_seen_s)
         parts.append(
             Text(f"slot {slot.slot} of {slot.table}", "bold").append(
                 f"  {slot.settings}; {slot.rows:,} rows, last seen from {oldest} to {newest}",

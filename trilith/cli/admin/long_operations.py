@@ -35,7 +35,8 @@ def run_operation(job: AdminClient, name: str, what: str, do: Callable[[], T]) -
     is the operation's name in the job's status, and `what` is the progress text.
     """
     # The call runs in a thread, so that this one can receive Ctrl-C, even while that thread starts.
-    call, has_begun = Future[T](), False
+    call = Future[T]()
+    has_begun = False
     while True:
         try:
             if not has_begun:

@@ -115,7 +115,8 @@ def parse_skip_ranges(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
             raise SpecError(
                 f"--skip {text!r} is not PARTITION:BEGIN-END; for instance clicks/0:7000-9000"
             )
-        begin, end = int(match["begin"]), int(match["end"])
+        begin = int(match["begin"])
+        end = int(match["end"])
         if begin >= end:
             raise SpecError(f"--skip {text!r} is empty; END must be after BEGIN")
         found.append({match["partition"]: ((begin, end),)})

@@ -41,13 +41,15 @@ def show_progress(what: str) -> Iterator[ProgressText]:
     """
     if _current:
         outer = _current[0]
-        before, outer.what = outer.what, what
+        before = outer.what
+        outer.what = what
         try:
             yield outer
         finally:
             outer.what = before
         return
-    step, done = ProgressText(what), threading.Event()
+    step = ProgressText(what)
+    done = threading.Event()
     printer = threading.Thread(
         target=_print_progress, args=(step, done), name="progress", daemon=True
     )
@@ -63,9 +65,11 @@ def show_progress(what: str) -> Iterator[ProgressText]:
 
 
 def _print_progress(step: ProgressText, done: threading.Event) -> None:
-    clock, is_screen = SystemClock(), sys.stderr.isatty()
+    clock = SystemClock()
+    is_screen = sys.stderr.isatty()
     began_s = clock.monotonic_s()
-    wait_s, longest = _QUIET_S, 0
+    wait_s = _QUIET_S
+    longest = 0
     while not done.wait(wait_s):
         elapsed = f"{clock.monotonic_s() - began_s:.0f} s"
         # A line that wraps cannot be overwritten. Without Unicode, the ellipsis becomes three dots.

@@ -77,14 +77,16 @@ class Session:
             if address is not None:
                 from trilith.cluster.admin.client import AdminClient
 
-                token, tls = self.access.token, self.access.tls
+                token = self.access.token
+                tls = self.access.tls
                 client = AdminClient(address, token=token, tls=tls, timeout_s=self.timeout_s)
                 self._client = self._stack.enter_context(client)
         return self._client
 
     def _wait_for_new_coordinator(self, tell: Callable[[str], None]) -> None:
         """Wait for a limited time while the cluster replaces the job's coordinator."""
-        clock, longest_s = SystemClock(), min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
+        clock = SystemClock()
+        longest_s = min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
         until_s = clock.monotonic_s() + longest_s
         while (
             change := self.store().restart_message()

@@ -60,7 +60,8 @@ def watch_status(job: AdminClient, first: JobStatus, interval_s: float) -> None:
         live.refresh()
         while not is_quit_pressed(interval_s):
             try:
-                status, error = job.status(), None
+                status = job.status()
+                error = None
             except (AdminUnreachableError, AdminTimeoutError) as failure:
                 error = str(failure)
             live.update(_render_frame(status, error), refresh=True)

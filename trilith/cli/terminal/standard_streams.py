@@ -47,7 +47,8 @@ def run_command(app: Callable[[], object]) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _open_missing_descriptors()
     codecs.register_error(_ERRORS, _ascii_fallback)
-    out, err = _FailSafeOutput(1), _FailSafeOutput(2)
+    out = _FailSafeOutput(1)
+    err = _FailSafeOutput(2)
     sys.stdout, sys.stderr = _wrap_text_stream(sys.stdout, out), _wrap_text_stream(sys.stderr, err)
     code: str | int | None = 0
     try:

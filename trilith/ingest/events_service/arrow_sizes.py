@@ -94,7 +94,8 @@ def _declared_bytes(message: Any) -> int:
 
     Arrow does not expose this size, so it is read from the flatbuffer metadata, which Arrow has verified.
     """
-    data, body = memoryview(message.metadata), memoryview(message.body or b"")
+    data = memoryview(message.metadata)
+    body = memoryview(message.body or b"")
     (root,) = struct.unpack_from("<I", data)
     batch = _flatbuffer_table(data, root, _HEADER)
     if message.type == "dictionary":

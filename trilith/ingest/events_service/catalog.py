@@ -78,7 +78,8 @@ class JobCatalog:
             raise RecordsError(
                 "the job does not train on this service's streams; write catalog updates to its source"
             )
-        rule, rows = self._update_rule, updates.records
+        rule = self._update_rule
+        rows = updates.records
         if rule is not None and rule.reads_marks:
             rows = rows.append_column(MARK, pa.array([True] * rows.num_rows))
         if rule is None or not rule.matches(rows).all():

@@ -91,10 +91,8 @@ class EventsClient(CloseOnExit):
         """
         now_us = self._clock.now_us()
         if isinstance(records, pa.RecordBatch):
-            whole, step = (
-                fill_missing_times(to_storage_format(records), now_us),
-                self._settings.max_batch,
-            )
+            whole = fill_missing_times(to_storage_format(records), now_us)
+            step = self._settings.max_batch
             for at in range(0, whole.num_rows, step):
                 self._get_sender(stream).put([whole.slice(at, step)])
             return
@@ -168,7 +166,8 @@ class EventsClient(CloseOnExit):
     def close(self) -> None:
         """Flush and close the connection. Idempotent. Raises the same errors as flush()."""
         with self._lock:
-            was_closed, self._is_closed = self._is_closed, True
+            was_closed = self._is_closed
+            self._is_closed = True
         try:
             if not was_closed:
                 self.flush()
@@ -203,7 +202,8 @@ def _split_by_size(values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
         part.append(value)
         if (size := size + len(value) + 1) >= _REQUEST_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 

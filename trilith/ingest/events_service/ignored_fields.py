@@ -86,7 +86,8 @@ def _empty_attributes(
 ) -> Iterator[str]:
     empty = {}
     for name in sorted(rules.attributes.intersection(records.schema.names)):
-        rows, nulls = missing_mask(records, name), null_mask(records[name])
+        rows = missing_mask(records, name)
+        nulls = null_mask(records[name])
         explicit_null = rb'"%b"\s*:\s*null' % re.escape(name.encode())
         if nulls.any() and not nulls.all() and not re.search(explicit_null, json_lines):
             rows = rows & ~nulls

@@ -148,7 +148,8 @@ class ItemRecords:
 
     def with_time(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
         """Add the arrival time to updates, also in the column of the job's event time."""
-        time, values = self._examples.event_time, dict[str, Any]({TIME: now_us})
+        time = self._examples.event_time
+        values = dict[str, Any]({TIME: now_us})
         if isinstance(time, EventTimeSpec) and time.column != TIME:
             values[time.column] = _exact_time(now_us)
         for name, value in values.items():
@@ -160,7 +161,8 @@ class ItemRecords:
 
         An update that is dated today would otherwise precede all of today's item calls.
         """
-        time, rule = self._examples.event_time, self._catalog_rule
+        time = self._examples.event_time
+        rule = self._catalog_rule
         if not (rule and isinstance(time, EventTimeSpec) and "%" in time.format):
             return records
         place = records.schema.get_field_index(time.column)
@@ -209,7 +211,8 @@ class ItemRecords:
         """
         if not updates.num_rows or self._catalog_rule is None:
             return []
-        availability, time = self._examples.availability, self._examples.event_time
+        availability = self._examples.availability
+        time = self._examples.event_time
         if isinstance(time, EventTimeSpec):
             columns = with_timestamps(self._select_columns(updates, TIME, time.column), time)
         else:

@@ -97,7 +97,8 @@ class LogFeed:
                 ),
                 timeout_s,
             )
-            found, self._received = self._received, []
+            found = self._received
+            self._received = []
             self._changed.notify_all()
             return found
 

@@ -122,7 +122,8 @@ class EventsRelay:
         try:
             producer, sequence = self._producers.pop()
         except IndexError:
-            producer, sequence = uuid.uuid4().hex, 0
+            producer = uuid.uuid4().hex
+            sequence = 0
         request.producer, request.sequence = producer, sequence + 1
         try:
             response = self.call("Append", request, timeout_s, token)
@@ -155,7 +156,8 @@ class EventsRelay:
         if isinstance(request, _ITEM_CALLS) and request.ByteSize() and not request.event_ts_us:
             empty = pb.UpdateItemsRequest()
             request.event_ts_us = self.call("UpdateItems", empty, timeout_s, None).event_ts_us
-        way, why = self._connection or self._find_connection(), ""
+        way = self._connection or self._find_connection()
+        why = ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
             metadata = way.address.metadata if token is None else bearer_metadata(token)
             wait_s = _AGAIN_S

@@ -99,7 +99,8 @@ def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRu
     similar = difflib.get_close_matches(normalize_field_name(stream), known, 1, _SIMILAR)
     if similar:
         return known[similar[0]]
-    names, source = {*records.schema.names}, rules.source
+    names = {*records.schema.names}
+    source = rules.source
     if rules.join is not None:
         return rules.join.actions if {REQUEST, ACTION} <= names else None
     if source is not None and names & {*source.required} and names & source.features:
@@ -265,7 +266,8 @@ def _screen_actions(
             else problem
         )
     yield from screen_event_types(records, rules.events, joined & is_update)
-    joined, missing = joined & ~is_update, missing & ~is_update
+    joined = joined & ~is_update
+    missing = missing & ~is_update
     yield from _screen_typos(records, (ACTION, VALUE))
     unknown = joined & ~action_mask(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))

@@ -86,7 +86,8 @@ class Sender:
         self._settings = settings
         self._clock = clock
         self._new_id = new_id
-        self._producer, self._sequence = new_id(), 0
+        self._producer = new_id()
+        self._sequence = 0
         self._changed = threading.Condition()
         self._queue: deque[Item] = deque()
         self._queued_count = self._done_count = self._lost_count = 0
@@ -179,12 +180,11 @@ class Sender:
     def _dequeue_batch(self) -> list[Item]:
         """Dequeue as many compatible items as fit in one request, since each request takes milliseconds."""
         items = [self._queue.popleft()] if self._queue else []
-        count, size_bytes = sum(map(_record_count, items)), sum(map(_item_bytes, items))
+        count = sum(map(_record_count, items))
+        size_bytes = sum(map(_item_bytes, items))
         while self._queue and _can_batch_together(items[0], following := self._queue[0]):
-            count, size_bytes = (
-                count + _record_count(following),
-                size_bytes + _item_bytes(following),
-            )
+            count = count + _record_count(following)
+            size_bytes = size_bytes + _item_bytes(following)
             if count > self._settings.max_batch or size_bytes > _MOST_BYTES // 2:
                 break
             items.append(self._queue.popleft())
@@ -202,22 +202,26 @@ class Sender:
             )
         except RecordsError as error:
             return len(items), str(error)
-        lost, why = 0, ""
+        lost = 0
+        why = ""
         for part in split_batch(records, _MOST_BYTES):
             outcome = self._send_append_request(part)
             if isinstance(outcome, pb.AppendResponse):
                 if outcome.skipped:
-                    lost, why = lost + outcome.skipped, outcome.warning
+                    lost = lost + outcome.skipped
+                    why = outcome.warning
                 elif outcome.warning not in self._warnings and len(self._warnings) < _MOST_WARNINGS:
                     self._warnings.add(outcome.warning)
                     logger.warning("stream %s: %s", self._stream, outcome.warning)
                 continue
-            self._producer, self._sequence = self._new_id(), 0
+            self._producer = self._new_id()
+            self._sequence = 0
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each batch may be accepted on its own.
                 results = [self._send_items([batch]) for batch in batches]
                 return sum(count for count, _ in results), max(why for _, why in results)
-            lost, why = lost + part.num_rows, outcome.reason
+            lost = lost + part.num_rows
+            why = outcome.reason
         return lost, why
 
     def _send_append_request(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
@@ -231,7 +235,9 @@ class Sender:
             on_unusable=pb.AppendRequest.SKIP,
         )
         attention = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
-        bound_s, before, is_first = _FIRST_PAUSE_S, None, True
+        bound_s = _FIRST_PAUSE_S
+        before = None
+        is_first = True
         while not self._stopped.is_set():
             left_s = self._settings.timeout_s - attention.elapsed_s()
             try:

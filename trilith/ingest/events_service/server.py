@@ -85,7 +85,8 @@ class EventsServer(StartStopContext):
         catalog: Handles the item calls of that job.
         """
         _check_listen_address(listen, tokens)
-        clock, limits = clock or SystemClock(), limits or EventsLimits()
+        clock = clock or SystemClock()
+        limits = limits or EventsLimits()
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
         self._catalog = catalog

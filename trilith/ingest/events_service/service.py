@@ -211,7 +211,8 @@ class EventsService(pb_grpc.EventsServicer):
 
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
         now_us = self._clock.now_us()
-        records, rules = read_records(request, now_us), self._rules
+        records = read_records(request, now_us)
+        rules = self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
             if not (

@@ -33,7 +33,8 @@ class Database:
         page by page, except in scans. Its transactions return buffers that are valid until the next change.
         """
         self._is_temporary = is_temporary
-        self._folder, self._transactions = file.parent, 0
+        self._folder = file.parent
+        self._transactions = 0
         # A transaction of a temporary file reads from hundreds of places.
         self._remap_every = 1 if is_temporary else 128
         size = _FIRST_MAP_BYTES // (64 if is_temporary else 1)
@@ -104,13 +105,15 @@ class Database:
 
 def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     """Return the keys from `first` to `last`, inclusive. In a temporary file, prefetch their pages."""
-    cursor, block = transaction.cursor(), 0
+    cursor = transaction.cursor()
+    block = 0
     keys: list[bytes] = []
     for key in cursor.iternext(keys=True, values=False) if cursor.set_range(first) else ():
         if (copied := bytes(key)) > last:
             break
         if len(keys) % _PREFETCH_EVERY == 0 and isinstance(key, memoryview):
-            before, block = block, pa.py_buffer(key).address & -_BLOCK_BYTES
+            before = block
+            block = pa.py_buffer(key).address & -_BLOCK_BYTES
             if block != before:
                 prefetch_pages(block, _BLOCK_BYTES)
         keys.append(copied)

@@ -57,7 +57,9 @@ class _SortedRun(NamedTuple):
 
     def slice(self, rows: slice) -> _SortedRun:
         """Return a view of a non-empty range of the records."""
-        known_us, ties, places = self.known_us[rows], self.ties[rows], self.places[rows]
+        known_us = self.known_us[rows]
+        ties = self.ties[rows]
+        places = self.places[rows]
         return _SortedRun(int(known_us[0]), self.first_offset, self.segment, known_us, ties, places)
 
 

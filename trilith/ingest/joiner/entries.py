@@ -134,7 +134,8 @@ class JoinEntries:
     def new_impression_indices(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
-        own, places = entries[new], self.places
+        own = entries[new]
+        places = self.places
         # With repeated indices, NumPy keeps the last value assigned.
         places[own[::-1]] = new[::-1]
         first: I64 = new[places[own] == new]
@@ -146,7 +147,8 @@ class JoinEntries:
         rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
         entries = self.find_or_create(np.stack([rows["low"], rows["high"]], axis=1))
         first = self.new_impression_indices(entries)
-        entries, rows = entries[first], rows.take(first)
+        entries = entries[first]
+        rows = rows.take(first)
         for name in _FIELDS:
             getattr(self, name)[entries] = rows[name]
         self.set_due(entries, np.where(rows["phase"] == ENDED, NEVER, rows["due_us"]))
@@ -239,7 +241,8 @@ class JoinEntries:
     def _load_spilled_rows(self, rows: np.ndarray) -> None:
         """Add parked entries and their actions to memory, without renumbering the other entries."""
         is_action = rows["phase"] == _ACTION
-        own, acted = rows.compress(~is_action), rows.compress(is_action)
+        own = rows.compress(~is_action)
+        acted = rows.compress(is_action)
         if self.used + len(own) > len(self.low):
             self._rebuild(np.arange(self.used, dtype=np.int32), self.used + len(own))
         found = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
@@ -276,7 +279,8 @@ class JoinEntries:
             older = live[: -self._limit // 4]
             for at in range(0, len(older), _PARKED_AT_ONCE):
                 self._spill_to_disk(self._parked, older[at : at + _PARKED_AT_ONCE])
-            live, self._size = live[self.phase[live] != ENDED], self._limit
+            live = live[self.phase[live] != ENDED]
+            self._size = self._limit
         # Leave a third of the space free, which amortizes the renumbering.
         while 3 * (len(live) + wanted) > 2 * self._size:
             larger = self._size + self._size // 2
@@ -320,7 +324,8 @@ class _Actions:
         self.times_us: I64 = np.empty(_FEWEST, np.int64)
 
     def add(self, owners: I32, labels: U8, values: F64, times_us: I64) -> int:
-        begin, self.used = self.used, self.used + len(owners)
+        begin = self.used
+        self.used = self.used + len(owners)
         if self.used > len(self.owners):
             self._resize(slice(0, begin), self.used + self.used // 2)
         new = slice(begin, self.used)

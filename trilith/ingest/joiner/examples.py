@@ -41,7 +41,8 @@ def build_examples(
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
-        found, is_reported = chosen.is_found[:, number], reported[:, number]
+        found = chosen.is_found[:, number]
+        is_reported = reported[:, number]
         if label.keep == "occurred":
             columns[label.name] = _nullify_unreported(found.astype(np.int8), is_reported)
         elif label.defaults_to_zero:

@@ -104,7 +104,8 @@ class _Partition:
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
     def record_response(self, response: _Poll) -> None:
-        passed_s, self.responded_s = response.responded_s - self.responded_s, response.responded_s
+        passed_s = response.responded_s - self.responded_s
+        self.responded_s = response.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
             length_us = int(passed_s * 1e6)
@@ -116,7 +117,8 @@ class _Partition:
             if self.quiet_from_s is None:
                 self.quiet_from_s = self.listened_s
         else:
-            self.next, self.quiet_from_s = response.chunk, None
+            self.next = response.chunk
+            self.quiet_from_s = None
         for pause in self.pauses:
             if pause.until_s is None and (
                 response.chunk.is_idle_marker or self.newest_us >= pause.past_us
@@ -307,7 +309,8 @@ class JoinInputs:
 
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]
-        taken_us, quiet_polls = self.newest_us, 1
+        taken_us = self.newest_us
+        quiet_polls = 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
                 return  # during an outage, this generator never yields, so its caller cannot stop it
@@ -321,4 +324,5 @@ class JoinInputs:
                     self._closed.wait(self._rest_s)
                 else:
                     source.wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)
-            taken_us, quiet_polls = self.newest_us, quiet_polls + 1 if chunk.is_idle_marker else 0
+            taken_us = self.newest_us
+            quiet_polls = quiet_polls + 1 if chunk.is_idle_marker else 0

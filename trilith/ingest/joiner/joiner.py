@@ -120,8 +120,10 @@ class Joiner:
         self.warnings: set[str] = set()  # warning messages, which the caller logs
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
-        self._part, self._parts = part, parts
-        self._entries, self._candidates = new_table(), new_table()
+        self._part = part
+        self._parts = parts
+        self._entries = new_table()
+        self._candidates = new_table()
         self._written_keys = WrittenKeys(spec.remember_us, spill)
         # The items and requests that clients reported as not shown. A join key has two hashes. An item is stored
         # under the first, which covers the request and the item, and a whole request under the second.
@@ -166,7 +168,8 @@ class Joiner:
             streams have ended. If that completes many examples, they are returned over several calls.
         latest_us: Records with a later event time are unusable.
         """
-        self._latest_us, self._stored_impressions = latest_us, []
+        self._latest_us = latest_us
+        self._stored_impressions = []
         arrived = (
             [] if impressions is None else self._read_impressions(without_view_types(impressions))
         )
@@ -242,7 +245,8 @@ class Joiner:
         ended_us: The label windows of impressions up to this event time had closed before the restart.
         forgotten_us: The keys that detect duplicates may have been deleted up to this event time. None if unknown.
         """
-        self._saved_impressions, self._ended_before_us = saved, ended_us
+        self._saved_impressions = saved
+        self._ended_before_us = ended_us
         self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
         if self.spec.policy != "fake_negatives":
             # A restart with shorter label windows can make millions of examples due at once. Move the watermark back
@@ -302,10 +306,13 @@ class Joiner:
         keys, good = compute_join_keys(records)
         if self._parts > 1:
             own = joiner_key_mask(keys, self._part, self._parts)
-            records, keys, good = filter_rows(records, own), keys[own], good[own]
+            records = filter_rows(records, own)
+            keys = keys[own]
+            good = good[own]
         shown_us, timed = event_times(records, self._latest_us)
         usable = good & timed
-        unusable, reported = int(np.count_nonzero(~usable)), []
+        unusable = int(np.count_nonzero(~usable))
+        reported = []
         self.counts.impressions += unusable
         self.counts.unusable_impressions += unusable
         if PLANNED in records.schema.names:
@@ -324,7 +331,9 @@ class Joiner:
                 held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
                 reported = self._held_rows.impressions(self._held_rows.hold(held, places))
         if not usable.all():
-            records, keys, shown_us = filter_rows(records, usable), keys[usable], shown_us[usable]
+            records = filter_rows(records, usable)
+            keys = keys[usable]
+            shown_us = shown_us[usable]
         return [(records, keys, shown_us), *reported]
 
     def _read_shown_reports(self, records: pa.RecordBatch) -> NewActions | None:
@@ -388,9 +397,11 @@ class Joiner:
         self.waiting += len(entries)
 
     def _apply_actions(self, found: NewActions) -> tuple[NewActions | None, I32]:
-        table, spec = self._entries, self.spec
+        table = self._entries
+        spec = self.spec
         entries = table.find_or_create(found.keys)
-        phases, shown_us = table.phase[entries], table.shown_us[entries]
+        phases = table.phase[entries]
+        shown_us = table.shown_us[entries]
         is_shown = shown_us != NOT_SHOWN
         counted = entries[~is_shown & (phases != WAITING)]
         table.phase[counted] = WRITTEN
@@ -425,13 +436,15 @@ class Joiner:
         if len(alone):
             # An entry's earliest action must set its due time. Sort that action last, because the last write wins.
             alone = alone[np.argsort(-found.times_us[alone], kind="stable")]
-            entries, due_us = entries[alone], found.times_us[alone] + self.spec.remember_us
+            entries = entries[alone]
+            due_us = found.times_us[alone] + self.spec.remember_us
             due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
     def _expire_orphan_actions(self, entries: I32) -> None:
         """Count these entries' actions as unmatched, but keep them until it is too late for their impression."""
-        table, spec = self._entries, self.spec
+        table = self._entries
+        spec = self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
         due_us = latest_us + spec.close_delay_us + spec.remember_us
@@ -449,7 +462,8 @@ class Joiner:
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
         for number in np.unique(found.labels[found.values != 1]).tolist():
-            label, is_own = self.spec.labels[number], found.labels == number
+            label = self.spec.labels[number]
+            is_own = found.labels == number
             if label.keep == "occurred" and not label.ignores_value:
                 for is_above in np.unique(found.values[is_own & (found.values != 1)] > 0):
                     self.warnings.add((_AMOUNT if is_above else _VOID).format(label))
@@ -486,7 +500,9 @@ class Joiner:
 
     def _collect_due_examples(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
-        table, examples, written = self._entries, [], []
+        table = self._entries
+        examples = []
+        written = []
         # Loop, because an entry whose example was just written may be due again, for a correction or for removal.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
@@ -494,7 +510,8 @@ class Joiner:
             due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
-            first, second = due[~is_written], due[is_written]
+            first = due[~is_written]
+            second = due[is_written]
             if len(used := self._discard_not_shown(first)):
                 self.counts.examples += len(used)
                 self.waiting -= len(used)

@@ -35,12 +35,10 @@ class Labeler:
     def __init__(
         self, spec: JoinSpec, entries: JoinEntries, segments: Segments, unused: WrittenKeys
     ) -> None:
-        self._spec, self._entries, self._segments, self._unused_keys = (
-            spec,
-            entries,
-            segments,
-            unused,
-        )
+        self._spec = spec
+        self._entries = entries
+        self._segments = segments
+        self._unused_keys = unused
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
         self._counted_windows_us = self._windows_us + spec.late_us
         self._keep_modes = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
@@ -68,7 +66,8 @@ class Labeler:
 
     def deferred_labels(self, entries: I32, watermark_us: int) -> list[DueExamples]:
         """Return a record for each deferred label of these written impressions that has become final."""
-        table, labels = self._entries, self._spec.labels
+        table = self._entries
+        labels = self._spec.labels
         records = []
         for number, delay_us in self._spec.deferred_delays_us.items():
             is_open = table.reported[entries] & self._label_bits[number] == 0
@@ -102,7 +101,8 @@ class Labeler:
         rows = np.flatnonzero(new.any(axis=1))
         if not len(rows):
             return []
-        entries, new = entries[rows], new[rows]
+        entries = entries[rows]
+        new = new[rows]
         chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
         at_once = self._spec.write_delay_us is None
         waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self._spec.close_delay_us
@@ -115,15 +115,14 @@ class Labeler:
         """Return the count-only records of new impressions, and of the new actions of the `touched` entries."""
         if not shown and not len(touched):
             return []
-        table, counters = self._entries, []
+        table = self._entries
+        counters = []
         for records, entries in shown:
             is_used = ~self.not_shown_mask(entries)
             if not is_used.any():
                 continue
-            rows, new = (
-                records if is_used.all() else filter_rows(records, is_used),
-                entries[is_used],
-            )
+            rows = records if is_used.all() else filter_rows(records, is_used)
+            new = entries[is_used]
             touched = np.concatenate([new[table.has_actions(new)], touched])
             shape = (len(new), len(self._spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
@@ -146,7 +145,8 @@ class Labeler:
 
     def not_shown_mask(self, entries: I32) -> Bool:
         """Return a mask of the impressions that the client reported as not shown."""
-        table, unused = self._entries, self._unused_keys
+        table = self._entries
+        unused = self._unused_keys
         return unused.contains_at_any_time(table.low[entries]) | unused.contains_at_any_time(
             table.high[entries]
         )
@@ -165,10 +165,12 @@ class Labeler:
         return entries, chosen, new
 
     def _outcome_counts(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
-        table, (at, labels) = self._entries, np.nonzero(new)
+        table = self._entries
+        (at, labels) = np.nonzero(new)
         if not len(at):
             return []
-        shape, indexes = (len(at), new.shape[1]), np.arange(len(at))
+        shape = (len(at), new.shape[1])
+        indexes = np.arange(len(at))
         single = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
         single.values[indexes, labels] = chosen.values[at, labels]
         single.delays_us[indexes, labels] = chosen.delays_us[at, labels]

@@ -66,9 +66,11 @@ class ParkedRows:
         """Remove and yield the rows with these keys, uint64[n, 2]."""
         if not len(self._ticks):
             return
-        runs, mask = (self._recent, self._older), np.uint64(_TICK_MASK)
+        runs = (self._recent, self._older)
+        mask = np.uint64(_TICK_MASK)
         found = [run[find_address_indices(run, keys[:, 1], mask)] for run in runs]
-        names, wanted = np.sort(_database_keys(np.concatenate(found))), np.sort(keys[:, 0])
+        names = np.sort(_database_keys(np.concatenate(found)))
+        wanted = np.sort(keys[:, 0])
         for at in range(0, len(names), _VALUES_AT_ONCE):
             yield self._database.write(partial(self._pop, names[at : at + _VALUES_AT_ONCE], wanted))
 
@@ -77,7 +79,8 @@ class ParkedRows:
         due = int(np.searchsorted(self._ticks, until_us // self._tick_us, "right"))
 
         def pop_due_ticks(transaction: Any) -> tuple[int, bytearray]:
-            count, data = 0, bytearray()
+            count = 0
+            data = bytearray()
             while count < due and len(data) < enough * ROW.itemsize:
                 first = (int(self._ticks[count]) & _TICK_MASK) << _HASH_BITS
                 last = first + (1 << _HASH_BITS) - 1
@@ -113,7 +116,8 @@ class ParkedRows:
 
     def _drop_old_addresses(self) -> None:
         """Drop repeated addresses and those of past ticks, without copying the array."""
-        is_parked, size = np.zeros(_TICK_MASK + 1, np.bool_), 0
+        is_parked = np.zeros(_TICK_MASK + 1, np.bool_)
+        size = 0
         is_parked[self._ticks & _TICK_MASK] = True
         for at in range(0, len(self._older), _ADDRESSES_AT_ONCE):
             part = self._older[at : at + _ADDRESSES_AT_ONCE]
@@ -147,7 +151,8 @@ def _encode_rows(rows: bytes) -> bytes:
 def _decode_rows(value: bytes | memoryview | None) -> bytes:
     if value is None:
         return b""
-    size, body = int.from_bytes(value[:_SIZE_BYTES]), value[_SIZE_BYTES:]
+    size = int.from_bytes(value[:_SIZE_BYTES])
+    body = value[_SIZE_BYTES:]
     is_small = size < _LEAST_COMPRESSED_BYTES
     return bytes(body) if is_small else _CODEC.decompress(body, size, asbytes=True)
 

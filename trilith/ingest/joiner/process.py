@@ -250,7 +250,8 @@ class JoinerProcess(CloseOnExit):
             or self._pending_rows >= DEFAULT_CHUNK_ROWS
             or self._pending_bytes >= _MOST_GATHERED_BYTES
         ):
-            watermark_us, streams = self._inputs.watermark_us(), {*self._pending}
+            watermark_us = self._inputs.watermark_us()
+            streams = {*self._pending}
             self._join_buffered(watermark_us)
             is_time = now_s >= self._committed_s + self._plan.commit_every_s
             if (
@@ -274,7 +275,8 @@ class JoinerProcess(CloseOnExit):
         return min(now_s + self._gather_s, commit_s)
 
     def _buffer_chunk(self, taken: StreamChunk) -> None:
-        records, span = taken.chunk.columns, taken.chunk.span
+        records = taken.chunk.columns
+        span = taken.chunk.span
         before = self._pending.get(taken.stream)
         if before and not before[0].schema.equals(records.schema):
             # Join the buffered records first, because concatenating two schemas could change the types of keys and
@@ -290,7 +292,9 @@ class JoinerProcess(CloseOnExit):
     def _join_buffered(self, watermark_us: int) -> None:
         """Join the gathered records, and queue the results for the next commit."""
         records = {stream: concat_batches(batches) for stream, batches in self._pending.items()}
-        self._pending, self._pending_rows, self._pending_bytes = {}, 0, 0
+        self._pending = {}
+        self._pending_rows = 0
+        self._pending_bytes = 0
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
         warned = {*self._joiner.warnings}
@@ -331,7 +335,8 @@ class JoinerProcess(CloseOnExit):
             # If the policy changed to fake_negatives at the restart, this commit marks all waiting examples as
             # written. Run a join step first, so that the commit also contains those examples.
             self._join_buffered(BEFORE_ALL)
-        changes, joiner = self._changes, self._joiner
+        changes = self._changes
+        joiner = self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None
         if examples is not None and self._deletions.ids:
             from trilith.model.deleted_ids import deleted_record_mask
@@ -388,16 +393,19 @@ class JoinerProcess(CloseOnExit):
 
     def _downtime_us(self) -> int:
         """Return the joiner's downtime, plus how far its watermark lagged beyond `lateness_us` at the last commit."""
-        state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
+        state = self._state
+        away_us = max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
         return away_us + max(0, state.newest_us - state.watermark_us - self._plan.lateness_us)
 
     def _recover(self) -> tuple[JoinState, Joiner]:
         """Restore the last commit, and make sure that its examples are in the sinks."""
-        plan, saved = self._plan, self._store.state()
+        plan = self._plan
+        saved = self._store.state()
         state = JoinState(partitioner=plan.partitioner) if saved is None else saved
-        examples, outputs = self._store.pending_examples(), self._outputs
+        examples = self._store.pending_examples()
+        outputs = self._outputs
         if state.partitioner != plan.partitioner:
             raise JoinStoreError(
                 f"the joiner state in {plan.folder} assigns requests to joiners by "
@@ -434,7 +442,8 @@ def restore_joiner(
         parked = ParkedRows(store.scratch_database(), spec.keep_delay_us + spec.remember_us)
         return JoinEntries(parked, memory_bytes // 2)
 
-    segments, spill = Segments(read=store.load_columns), store.scratch_file
+    segments = Segments(read=store.load_columns)
+    spill = store.scratch_file
     joiner = Joiner(
         spec, segments, part=part, parts=parts, spill=spill, new_table=make_entries_table
     )

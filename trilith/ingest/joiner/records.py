@@ -178,16 +178,20 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
         to_simplest_type(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
     )
     usable &= timed & ~null_mask(column)
-    keys, of, positions = request_keys(keys), np.arange(len(rows)), np.zeros(len(rows))
+    keys = request_keys(keys)
+    of = np.arange(len(rows))
+    positions = np.zeros(len(rows))
     if usable.any():
         lists = as_lists(column)
-        items, offsets = lists.values, lists.offsets
+        items = lists.values
+        offsets = lists.offsets
         owners = np.repeat(of, positions := np.diff(offsets))
         at = np.flatnonzero(usable[owners] & ~null_mask(items))
         owners = owners[at]
         listed = {REQUEST: take_rows(records[REQUEST], owners), ITEM: take_rows(items, at)}
         keys = np.concatenate([keys, compute_join_keys(pa.RecordBatch.from_pydict(listed))[0]])
-        of, positions = np.append(of, owners), np.append(positions, at - offsets[owners])
+        of = np.append(of, owners)
+        positions = np.append(positions, at - offsets[owners])
     order = np.lexsort((of, times_us[of]))
     of, labels = of[order], np.full(len(of), REPORTED, np.uint8)
     return NewActions(keys[order], labels, positions[order].astype(float), times_us[of]), usable[of]
@@ -242,7 +246,8 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
         return np.zeros(records.num_rows, np.int64), np.zeros(records.num_rows, np.bool_)
     column = records[TIME]
     if pa.types.is_integer(column.type):
-        times_us, known = to_int64_filled(column), ~null_mask(column)
+        times_us = to_int64_filled(column)
+        known = ~null_mask(column)
     else:
         values = parse_numbers(column).values
         known = np.abs(values) < AFTER_ALL

@@ -83,11 +83,13 @@ class SavedImpressions:
         places = find_address_indices(self._addresses, requests, _SEGMENT_MASK)
         places = places[~self._is_taken[places]]
         self._is_taken[places] = True
-        addresses, found = self._addresses[places], [np.empty(0, ROW)]
+        addresses = self._addresses[places]
+        found = [np.empty(0, ROW)]
         indices = addresses & _SEGMENT_MASK
         for index in np.unique(indices).tolist():
             shown, phases, reported = self._read(self._segment_numbers[index])
-            wanted, own = addresses[indices == index], shown.keys[:, 1] & ~_SEGMENT_MASK | index
+            wanted = addresses[indices == index]
+            own = shown.keys[:, 1] & ~_SEGMENT_MASK | index
             is_wanted = wanted.take(np.searchsorted(wanted, own), mode="clip") == own
             at = np.flatnonzero(is_wanted & ~shown.is_held)
             rows = np.zeros(len(at), ROW)

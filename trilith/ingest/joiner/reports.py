@@ -39,14 +39,16 @@ class HeldCandidates:
     def __init__(
         self, spec: JoinSpec, segments: Segments, table: JoinEntries, spill: Spill | None
     ) -> None:
-        self._spec, self._segments = spec, segments
+        self._spec = spec
+        self._segments = segments
         self._table = table
         # The keys of the expired candidates and of their requests, which the table may have dropped.
         self._expired = WrittenKeys(spec.remember_us, spill)
 
     def restore(self, shown: NewImpressions, is_ended: Bool) -> None:
         """Restore the candidates among the impressions of a saved segment."""
-        held, expired = shown.is_held & ~is_ended, shown.filter(shown.is_held & is_ended)
+        held = shown.is_held & ~is_ended
+        expired = shown.filter(shown.is_held & is_ended)
         self.hold(shown.filter(held), np.flatnonzero(held))
         requests, first = np.unique(expired.keys[:, 1], return_index=True)
         self._expired.add(requests, expired.shown_us[first])
@@ -69,7 +71,8 @@ class HeldCandidates:
         keys = np.concatenate([candidates.keys, request_keys(candidates.keys)])
         entries = table.find_or_create(keys)
         new = table.new_impression_indices(entries)
-        entries, rows = entries[new], new % len(places)
+        entries = entries[new]
+        rows = new % len(places)
         table.phase[entries] = WAITING
         table.shown_us[entries] = candidates.shown_us[rows]
         table.segments[entries], table.places[entries] = candidates.segment, places[rows]
@@ -79,7 +82,8 @@ class HeldCandidates:
     def assign_positions(self, reports: NewActions) -> NewActions:
         """Return the result of shown_reports() with positions, which continue after a request's earlier reports."""
         table = self._table
-        entries, values = table.find_or_create(reports.keys), reports.values.copy()
+        entries = table.find_or_create(reports.keys)
+        values = reports.values.copy()
         bounds = np.append(np.flatnonzero(request_key_mask(reports.keys)), len(entries))
         requests = entries[bounds[:-1]]
         _, of, counts = np.unique(requests, return_inverse=True, return_counts=True)
@@ -102,7 +106,8 @@ class HeldCandidates:
         entries = table.find_or_create(reports.keys)
         first = np.unique(table.serial[entries], return_index=True)[1]
         first = first[table.reported[entries[first]] == 0]
-        whole, reported = request_key_mask(reports.keys), reports.values.astype(np.uint32) + 1
+        whole = request_key_mask(reports.keys)
+        reported = reports.values.astype(np.uint32) + 1
         np.maximum.at(table.reported, entries[whole], reported[whole])
         entries = entries[first]
         table.reported[entries] = np.maximum(table.reported[entries], reported[first])
@@ -114,7 +119,8 @@ class HeldCandidates:
 
     def impressions(self, keys: U64) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the rows, keys and event times of reported candidates, slate by slate in the reported order."""
-        table, keys = self._table, keys[~request_key_mask(keys)]
+        table = self._table
+        keys = keys[~request_key_mask(keys)]
         if not len(keys):
             return []
         entries = table.find_or_create(keys)

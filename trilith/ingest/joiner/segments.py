@@ -45,7 +45,8 @@ class Segments:
         read: Callable[[int, I32], pa.RecordBatch] | None = None,
     ) -> None:
         """Create an empty store. `load` brings an evicted segment back, or `read` reads only some of its rows."""
-        self._load, self._read = load, read
+        self._load = load
+        self._read = read
         self._segments: dict[int, _Segment] = {}
         # The numbers of the segments in memory.
         self._loaded: set[int] = set()
@@ -125,7 +126,8 @@ class Segments:
 
     def take_released_segments(self) -> list[int]:
         """Return the segments that have become unneeded since the last call."""
-        gone, self._dropped_segments = self._dropped_segments, []
+        gone = self._dropped_segments
+        self._dropped_segments = []
         return gone
 
     def full_segments(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
@@ -143,7 +145,8 @@ class Segments:
             if number != self.newest:
                 self._loaded.remove(number)
                 self.n_bytes -= segment.n_bytes
-                segment.parts, segment.n_bytes = [], 0
+                segment.parts = []
+                segment.n_bytes = 0
 
     def _drop_if_unneeded(self, number: int) -> None:
         # The newest segment may still receive rows.
@@ -171,7 +174,8 @@ class Segments:
 
 
 def _take_rows(rows: pa.RecordBatch, places: I32) -> pa.RecordBatch:
-    first, n = int(places[0]), len(places)
+    first = int(places[0])
+    n = len(places)
     if places[-1] - first == n - 1 and (places[1:] > places[:-1]).all():
         return rows.slice(first, n)
     return rows.take(arrow_array(places))

@@ -52,7 +52,8 @@ class JoinStallDetector:
 
     def mark_started(self, timeout_s: float) -> None:
         """Record that joining has started. It stalls if event time does not advance for `timeout_s`."""
-        self._fault, self._timeout_s = "", timeout_s
+        self._fault = ""
+        self._timeout_s = timeout_s
         self._watermark_moved_s = self._last_step_s = self._clock.monotonic_s()
 
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
@@ -67,11 +68,13 @@ class JoinStallDetector:
 
     def record_failure(self, fault: str) -> None:
         """Record that joining has stopped with an error. The next mark_started() clears the error."""
-        self._fault, self._watermark_moved_s = fault, None
+        self._fault = fault
+        self._watermark_moved_s = None
 
     @property
     def state(self) -> JoinStatus:
-        moved_s, now_s = self._watermark_moved_s, self._clock.monotonic_s()
+        moved_s = self._watermark_moved_s
+        now_s = self._clock.monotonic_s()
         earlier = self._samples[0] if self._samples else None
         if moved_s is None or is_compiling():
             return JoinStatus(self._counts, self._fault, earlier=earlier)

@@ -272,13 +272,17 @@ class JoinStore:
 
     def load_columns(self, segment: int, places: I32) -> pa.RecordBatch:
         """Load the columns of the impressions at these places of a segment, in this order."""
-        wanted, begin, end, parts = np.sort(places), 0, 0, []
+        wanted = np.sort(places)
+        begin = 0
+        end = 0
+        parts = []
         with self._database.read_transaction() as transaction:
             for key in _segment_data_keys(transaction, _PAYLOAD, segment):
                 # Earlier releases saved whole pieces, whose keys have no range of rows.
                 rows = _decode_rows(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
                 count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
-                first, end = end, bisect_left(wanted, begin + count)
+                first = end
+                end = bisect_left(wanted, begin + count)
                 if first < end:
                     rows = (
                         _decode_rows(transaction.get(key))

@@ -261,7 +261,8 @@ def _rewrite_array(item: _AvroType) -> _AvroType:
 
 
 def _rewrite_map(value: _AvroType) -> _AvroType:
-    schema, step = {"type": "map", "values": value.schema}, value.convert
+    schema = {"type": "map", "values": value.schema}
+    step = value.convert
     if step is None:
         return _AvroType(schema, convert=None, shape=SchemaShape(is_open=True))
     return _AvroType(
@@ -273,7 +274,8 @@ def _rewrite_map(value: _AvroType) -> _AvroType:
 
 def _primitive_converter(schema: Mapping[str, Any]) -> Convert | None:
     """Return the conversion of a primitive or fixed type. Invalid logical types are ignored, per spec."""
-    kind, logical = schema["type"], schema.get("logicalType", "")
+    kind = schema["type"]
+    logical = schema.get("logicalType", "")
     if kind == "float":
         return decoding.shorten_float32
     if kind not in ("bytes", "fixed"):

@@ -61,12 +61,17 @@ class JoinerClaim(CloseOnExit):
 
     def __init__(self, topic: KafkaTopic, partitions: int, part: int, claim: Claim) -> None:
         """Acquire the claim. Raises JoinStoreError if another joiner writes the same examples."""
-        self._topic, self._partitions, self._part = topic.topic, partitions, part
-        self._claim, self._has_written = claim, claim.has_written
-        self._kafka, self._clock = import_kafka(), SystemClock()
+        self._topic = topic.topic
+        self._partitions = partitions
+        self._part = part
+        self._claim = claim
+        self._has_written = claim.has_written
+        self._kafka = import_kafka()
+        self._clock = SystemClock()
         group = joiners_group(topic.topic)
         self._group = make_client("Consumer", {**topic.consumer_settings(), "group.id": group})
-        self._lock, self._stop = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._stop = threading.Event()
         # Until when no other joiner can take over, or None if the group has never been available.
         self._safe_until_s: float | None = None
         # The other parts' latest claims, each with the renewal at which it was first seen.
@@ -98,12 +103,14 @@ class JoinerClaim(CloseOnExit):
         self._thread.join(_EXPIRY_S / 3)
 
     def _acquire(self) -> None:
-        rivals, end_s = self._rivals(self._read()), self._clock.monotonic_s() + _EXPIRY_S
+        rivals = self._rivals(self._read())
+        end_s = self._clock.monotonic_s() + _EXPIRY_S
         if rivals:
             logger.info("waiting up to %g s for another joiner's claim to expire", _EXPIRY_S)
         while rivals and self._clock.monotonic_s() < end_s:
             self._stop.wait(_SETTLE_S)
-            before, rivals = rivals, self._rivals(self._read())
+            before = rivals
+            rivals = self._rivals(self._read())
             for part, rival in rivals.items():
                 if rival != before.get(part):
                     raise self._rejection(part, rival)
@@ -115,8 +122,10 @@ class JoinerClaim(CloseOnExit):
 
     def _renew(self) -> None:
         with self._lock:
-            began_s, claims = self._clock.monotonic_s(), self._read()
-            rivals, held = self._rivals(claims), claims.get(self._part, self._claim)
+            began_s = self._clock.monotonic_s()
+            claims = self._read()
+            rivals = self._rivals(claims)
+            held = claims.get(self._part, self._claim)
             if self._safe_until_s is not None and held.place != self._claim.place:
                 rivals[self._part] = held  # it may have written examples, even if it has stopped
             if rivals:

@@ -152,7 +152,8 @@ class ErrorLogger:
         self.down_s: float | None = None
 
     def __call__(self, error: KafkaError) -> None:
-        code, now_s = error.code(), self._clock.monotonic_s()
+        code = error.code()
+        now_s = self._clock.monotonic_s()
         is_down = code == import_kafka().KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001
         if is_down:
             self.down_s = now_s

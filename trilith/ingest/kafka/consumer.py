@@ -108,7 +108,9 @@ class TopicConsumer:
                 self._fetch(_FETCH_S)
                 if self._stopwatch.elapsed_s() > own.heard_s + _TIMEOUT_S:
                     break
-            messages, own.messages, own.n_bytes = own.messages, [], 0
+            messages = own.messages
+            own.messages = []
+            own.n_bytes = 0
             if messages:
                 own.heard_s = self._stopwatch.elapsed_s()
                 if own.is_paused:
@@ -163,7 +165,8 @@ class TopicConsumer:
     def wait(self, timeout_s: float) -> None:
         """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
         with self._lock:
-            readings, thread = self._partition_reads.values(), threading.get_ident()
+            readings = self._partition_reads.values()
+            thread = threading.get_ident()
             mine = [own for own in readings if own.thread == thread]
             if not any(own.messages for own in mine or readings):
                 self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
@@ -226,7 +229,8 @@ class TopicConsumer:
         readings = self._partition_reads
         for message in messages:
             own = readings.get(message.partition())  # type: ignore[arg-type]
-            error, offset = message.error(), message.offset() or 0
+            error = message.error()
+            offset = message.offset() or 0
             if error is not None:
                 self._handle_error(error, own, offset)
             elif own is not None and offset >= own.next:
@@ -238,17 +242,20 @@ class TopicConsumer:
             if own.messages and not own.is_paused:
                 own.fault = None
                 if len(own.messages) > _MOST_WAITING or own.n_bytes > _MOST_WAITING_BYTES:
-                    own.is_paused, own.is_at_end = True, False
+                    own.is_paused = True
+                    own.is_at_end = False
                     self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _handle_error(
         self, error: KafkaError, own: PartitionReadState | None, offset: int = 0
     ) -> None:
-        codes, code = self._kafka.KafkaError, error.code()
+        codes = self._kafka.KafkaError
+        code = error.code()
         if own is None:
             return  # the partition has been closed
         if code == codes._PARTITION_EOF:  # noqa: SLF001
-            own.is_at_end, own.end = True, offset
+            own.is_at_end = True
+            own.end = offset
             own.fault, own.heard_s = None, self._stopwatch.elapsed_s()
         elif code in (codes._AUTO_OFFSET_RESET, codes.OFFSET_OUT_OF_RANGE):  # noqa: SLF001
             own.is_gone = True

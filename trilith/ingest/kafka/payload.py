@@ -100,7 +100,8 @@ class _ObjectPayload:
     ) -> Iterator[EventChunk]:
         for at in range(0, len(messages), DEFAULT_CHUNK_ROWS):
             part = messages[at : at + DEFAULT_CHUNK_ROWS]
-            start, end = _OFFSET(part[0]) - first, _OFFSET(part[-1]) - first + 1
+            start = _OFFSET(part[0]) - first
+            end = _OFFSET(part[-1]) - first + 1
             yield from chunks_for_lost_range(partition, begin, start, self.columns)
             values: Any = list(map(_VALUE, part))
             if None in values:
@@ -173,7 +174,10 @@ class _ArrowPayload:
                 if start < begin:
                     yield build_chunk()
                 yield from chunks_for_lost_range(partition, begin, at, self.columns)
-                held, offsets, rejected, start = [], [], [], at
+                held = []
+                offsets = []
+                rejected = []
+                start = at
                 begin = at
             try:
                 records = self._decode_records(message.value())
@@ -191,7 +195,10 @@ class _ArrowPayload:
             begin = at + self.stride
             if sum(map(len, offsets)) >= DEFAULT_CHUNK_ROWS:
                 yield build_chunk()
-                held, offsets, rejected, start = [], [], [], begin
+                held = []
+                offsets = []
+                rejected = []
+                start = begin
         if start < begin:
             yield build_chunk()
 

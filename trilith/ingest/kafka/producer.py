@@ -61,7 +61,8 @@ class TopicProducer:
         """
         self._key = key
         self._partitioner = partitioner
-        self._partitions, self._partitions_until_s = 1, float("-inf")
+        self._partitions = 1
+        self._partitions_until_s = float("-inf")
         self._topic = topic
         self._payload = payload
         settings = topic.client_settings(
@@ -110,7 +111,8 @@ class TopicProducer:
 
     def _count_partitions(self) -> int:
         """Return the topic's number of partitions, or 1 if it does not exist yet. Raises SinkError."""
-        name, now_s = self._topic.topic, SystemClock().monotonic_s()
+        name = self._topic.topic
+        now_s = SystemClock().monotonic_s()
         if now_s >= self._partitions_until_s:
             try:
                 found = self._producer.list_topics(name, timeout=_CALL_TIMEOUT_S).topics[name]

@@ -122,7 +122,8 @@ class ProtobufDecoder:
         return file
 
     def _message_reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
-        names, types = [self._file.package], self._file.message_type
+        names = [self._file.package]
+        types = self._file.message_type
         for place in index:
             if place >= len(types):
                 raise UndecodableError(_NO_SUCH_TYPE)

@@ -87,16 +87,22 @@ class SchemaPayload:
                 return
             yield from chunks_for_lost_range(partition, begin, chunk.span.begin, self.columns)
             yield chunk
-            at, begin = at + count, chunk.span.end
+            at = at + count
+            begin = chunk.span.end
 
     def _decode_chunk(
         self, partition: str, first: int, messages: Sequence[Any]
     ) -> tuple[EventChunk | None, int]:
         """Decode the leading messages into a chunk. Return it and the number of messages consumed."""
-        records, offsets, rejected = [], [], []
-        budget, weight, count = ValueBudget(), 0, 0
+        records = []
+        offsets = []
+        rejected = []
+        budget = ValueBudget()
+        weight = 0
+        count = 0
         for message in messages:
-            value, budget.taken = message.value(), 0
+            value = message.value()
+            budget.taken = 0
             # Tombstones mark deleted keys and are not records.
             if value is not None:
                 try:

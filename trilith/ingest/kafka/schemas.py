@@ -115,7 +115,8 @@ class SchemaCache:
 
     def _is_unknown_schema_id(self, schema_id: SchemaId, written_us: int | None) -> bool:
         """Return whether the registry still did not know a message's schema ID long after it was written."""
-        requested_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
+        requested_us = self._unknown_us.get(schema_id)
+        now_us = self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
             # The message's timestamp is unusable, so require a recent response.
             written_us = now_us - 2 * _SETTLED_US
@@ -149,7 +150,8 @@ class SchemaCache:
     def _get_or_send_request(self, schema_id: SchemaId) -> _Request:
         """Return the pending or recently failed registry request for a schema, or send a new one."""
         with self._lock:
-            last, now_s = self._requests.get(schema_id), self._clock.monotonic_s()
+            last = self._requests.get(schema_id)
+            now_s = self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
                 now_us = self._clock.now_us()
                 response = run_in_background(partial(self._client.schema, schema_id), "registry")

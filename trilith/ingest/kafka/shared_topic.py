@@ -108,7 +108,8 @@ class SharedTopic(KafkaTopicSource):
 
     def _owning_joiners(self, chunk: EventChunk) -> I64:
         """Return the joiner that owns each record. If one is misrouted, start reading all partitions."""
-        share, number = self._share, self._parse_partition_name(chunk.span.partition)[0]
+        share = self._share
+        number = self._parse_partition_name(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
         # A record without a key goes to the joiner that owns the partition. That joiner counts the record as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts

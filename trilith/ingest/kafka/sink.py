@@ -160,8 +160,10 @@ class KafkaSink:
     ) -> set[int]:
         """Send an append's missing records. If any are rejected, return their indices and do not commit."""
         written = self._newest.places if sequence == self._newest.sequence else set()
-        bad, self._rejected = set(), {}
-        clock, failure = SystemClock(), None
+        bad = set()
+        self._rejected = {}
+        clock = SystemClock()
+        failure = None
         until_s = clock.monotonic_s() + self._timeout_s
         try:
             for place, value in values.items():
@@ -243,7 +245,8 @@ class KafkaSink:
         settings |= self._topic.transaction_timeouts()
         if self._sends_singly:
             settings["batch.num.messages"] = 1
-        self._in_transaction, self._pending_producer = False, None
+        self._in_transaction = False
+        self._pending_producer = None
         try:
             named = {"transactional.id": self._transactional_id, **settings}
             if (reason := self._init_transactions(named)) is None:
@@ -315,11 +318,9 @@ class KafkaSink:
             if not failure.args[0].retriable():
                 self._pending_producer = None
             return
-        self._producer, self._pending_producer, self._has_transactions = (
-            self._pending_producer,
-            None,
-            True,
-        )
+        self._producer = self._pending_producer
+        self._pending_producer = None
+        self._has_transactions = True
         logger.warning("%s is written with transactions from now on", self._partition_label)
 
     def _recover_last_append(self) -> _Append:
@@ -331,8 +332,12 @@ class KafkaSink:
                 f"there is no partition {self._partition_label}; create the topic first"
             )
         oldest, end = self._call_broker(reader.offset_range, self._partition)
-        sequence, count, places = 0, 0, set[int]()
-        step, has_earlier, marks = _FIRST_STEP, False, dict[int, bytes]()
+        sequence = 0
+        count = 0
+        places = set[int]()
+        step = _FIRST_STEP
+        has_earlier = False
+        marks = dict[int, bytes]()
         while end > oldest:
             begin = max(oldest, end - step)
             for headers in self._scan_headers(reader, self._partition, begin, end):
@@ -343,12 +348,15 @@ class KafkaSink:
                     marks[number] = headers[_MARK]
                 has_earlier |= sequence not in (0, number)
                 if number > sequence:
-                    sequence, count, places = number, of, set()
+                    sequence = number
+                    count = of
+                    places = set()
                 if number == sequence:
                     places.add(place)
             if has_earlier or (sequence and len(places) == count):
                 return _Append(sequence, count, places, marks.get(sequence))
-            end, step = begin, step * 2
+            end = begin
+            step = step * 2
         if places and self._call_broker(reader.offset_range, self._partition)[0] > 0:
             # Retention has deleted the start of the append.
             places.update(range(min(places)))
@@ -363,7 +371,8 @@ class KafkaSink:
         heard_s = clock.monotonic_s()
         while at < end and not reader.is_at_end(partition):
             for message in reader.take(partition):
-                at, heard_s = (message.offset() or 0) + 1, clock.monotonic_s()
+                at = (message.offset() or 0) + 1
+                heard_s = clock.monotonic_s()
                 headers: Any = dict(message.headers() or ())
                 if _PRODUCER in headers:
                     yield headers

@@ -220,7 +220,8 @@ class KafkaTopicSource(Source):
         if self._schemas is None:
             yield from self._payload.chunks(partition, first, begin, messages)
             return
-        attention, heard_s = Stopwatch(self._clock), 0.0
+        attention = Stopwatch(self._clock)
+        heard_s = 0.0
         try:
             while True:
                 try:

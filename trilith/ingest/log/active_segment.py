@@ -107,7 +107,8 @@ class ActiveSegment:
 
     def _append_frames(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
         frames: list[bytes] = []
-        at, entry = self.position, b""
+        at = self.position
+        entry = b""
         for records, notes in parts:
             schema_at = self._schema_position(records.schema)
             if schema_at is None:
@@ -118,7 +119,8 @@ class ActiveSegment:
                 at += len(frames[-1])
             self._latest_schema = (records.schema, schema_at)
             if not entry and at - self._indexed_at >= INDEXED_BYTES:
-                entry, self._indexed_at = encode_index_entry(offset, at), at
+                entry = encode_index_entry(offset, at)
+                self._indexed_at = at
             frame = self._make_frame(
                 FrameKind.RECORDS,
                 offset,
@@ -146,7 +148,8 @@ class ActiveSegment:
 
     def truncate(self, position: int) -> None:
         """Discard the frames from `position` on. They are not durable, so no reader has seen them."""
-        self.position, self._has_torn_tail = position, True
+        self.position = position
+        self._has_torn_tail = True
         self._schemas = {schema: at for schema, at in self._schemas.items() if at < position}
         self._latest_schema = None
         with suppress(OSError):  # on failure, the next write truncates first
@@ -190,4 +193,5 @@ def _pwrite_all(fd: int, data: bytes, position: int) -> None:
     view = memoryview(data)
     while view:
         count = os.pwrite(fd, view, position)
-        view, position = view[count:], position + count
+        view = view[count:]
+        position = position + count

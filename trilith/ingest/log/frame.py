@@ -100,7 +100,8 @@ def encode_frame(
     if len(body) >= _LEAST_COMPRESSED_BYTES:
         packed = pa.Codec("zstd", 1).compress(body, asbytes=True)
         if _SIZES.size + len(packed) < len(body):
-            version, body = VERSION, _SIZES.pack(len(body), len(packed)) + packed
+            version = VERSION
+            body = _SIZES.pack(len(body), len(packed)) + packed
     content = [note, bytes(-len(note) % ALIGNMENT), body, bytes(-len(body) % ALIGNMENT)]
     header = _HEADER.pack(
         MAGIC,
@@ -126,7 +127,9 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
 
     `file` is the name for errors. Raises CorruptSegmentError at the first invalid frame, or OSError.
     """
-    block, begin, ahead = memoryview(b""), position, _BLOCK_BYTES
+    block = memoryview(b"")
+    begin = position
+    ahead = _BLOCK_BYTES
     while position < limit:
         wanted = HEADER_BYTES
         for _ in range(2):
@@ -173,7 +176,8 @@ def _frame_size(block: memoryview, at: int, file: str, position: int) -> int:
 
 
 def _decode_frame(data: memoryview, file: str, position: int) -> Frame:
-    header, content = data[: _HEADER.size], data[HEADER_BYTES:]
+    header = data[: _HEADER.size]
+    content = data[HEADER_BYTES:]
     (checksum,) = _CHECKSUM.unpack_from(data, _HEADER.size)
     if _checksum(header, content) != checksum:
         raise CorruptSegmentError(file, position, "the checksum is wrong")
@@ -201,7 +205,8 @@ def _checksum(header: bytes | memoryview, content: bytes | memoryview) -> int:
 
 def _pread_exactly(fd: int, position: int, size: int) -> memoryview:
     buffer: Any = pa.allocate_buffer(size)
-    view, read = memoryview(buffer).cast("B"), 0
+    view = memoryview(buffer).cast("B")
+    read = 0
     while read < size:
         count = os.preadv(fd, [view[read:]], position + read)
         if not count:

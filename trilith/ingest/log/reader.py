@@ -72,7 +72,8 @@ class LogReader:
         A killed writer may leave complete appends that it never made visible. This method syncs and includes
         them, and the next writer keeps them too. Raises CorruptSegmentError or OSError.
         """
-        mark, newest = self.watermark(), self._require_segments()[-1]
+        mark = self.watermark()
+        newest = self._require_segments()[-1]
         if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
             return mark
         with WriterExclusionLock(self.folder) as lock:
@@ -155,7 +156,9 @@ class LogCursor:
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         held: list[pa.RecordBatch] = []
-        begin, schema_at, failure = self.offset, 0, None
+        begin = self.offset
+        schema_at = 0
+        failure = None
         held_bytes = 0
         try:
             for frame in file.frames(self._position, limit):
@@ -194,7 +197,8 @@ class LogCursor:
 
     def skip_lost(self) -> int:
         """Skip to the next readable record after an error in batches(). Return the number of lost records."""
-        before, first = self.offset, self._log.first_offset
+        before = self.offset
+        first = self._log.first_offset
         if self.offset < first:
             self.offset = first
         elif self._file is not None:

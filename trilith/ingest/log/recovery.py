@@ -50,7 +50,8 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
     continues. Raises NewerSegmentError, OSError, or CorruptSegmentError if the segment's first frame is
     corrupt.
     """
-    tail, file = Tail(segment.first), str(segment.path)
+    tail = Tail(segment.first)
+    file = str(segment.path)
     durable = mark.position if mark is not None and mark.segment == segment.first else 0
     at = 0
     while at < size:
@@ -67,7 +68,8 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
             if at >= durable and not _was_durable(fd, file, at, size):
                 break
             following = next_valid_frame(fd, file, at, size)
-            before, tail.is_damaged = tail.end, True
+            before = tail.end
+            tail.is_damaged = True
             if following is None:
                 # With no later frame, only the watermark shows that it was durable.
                 at = tail.position = size

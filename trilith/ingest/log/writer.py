@@ -280,7 +280,8 @@ class LogWriter(CloseOnExit):
         local_writers.wake_readers(self.identity)
 
     def _roll_segment(self) -> None:
-        full, now_us = self._active, self._clock.now_us()
+        full = self._active
+        now_us = self._clock.now_us()
         full.sync()
         self._publish()
         oldest_us = now_us - int(self._settings.producers_s * 1e6)
@@ -396,7 +397,8 @@ def _group_size(waiting: Sequence[_Append | _ExclusiveTask]) -> int:
     for request in waiting:
         if isinstance(request, _ExclusiveTask) or size >= _MOST_GROUP_BYTES:
             break
-        count, size = count + 1, size + request.n_bytes
+        count = count + 1
+        size = size + request.n_bytes
     return max(1, count)
 
 
@@ -409,7 +411,8 @@ def _merge_appends(appends: Sequence[_Append]) -> list[Merged]:
         fitting = cast_null_columns(request.records, groups[-1][0][0].schema) if groups else None
         if fitting is None or rows + count > _MOST_MERGED_RECORDS:
             groups.append(([], []))
-            fitting, rows = request.records, 0
+            fitting = request.records
+            rows = 0
         rows += count
         groups[-1][0].append(fitting)
         if request.producer:

@@ -142,14 +142,18 @@ class NegativeSampler(WrappedSource):
         span = Span(chunk.span.partition, first, max(first, chunk.span.end * stride))
         rows = np.repeat(np.arange(len(chunk.offsets)), stride)
         offsets = chunk.offsets[rows] * stride + np.tile(np.arange(stride), len(chunk.offsets))
-        rows, offsets = rows[offsets >= first], offsets[offsets >= first]
+        rows = rows[offsets >= first]
+        offsets = offsets[offsets >= first]
         chosen = pool.sample_negatives(
             chunk.offsets[rows], salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
         )
         own = offsets % stride == 0
         is_update = pool.is_update[pool.indices_at(chunk.offsets[rows])]
         kept = own | ((chosen >= 0) & ~is_update)
-        rows, offsets, chosen, own = rows[kept], offsets[kept], chosen[kept], own[kept]
+        rows = rows[kept]
+        offsets = offsets[kept]
+        chosen = chosen[kept]
+        own = own[kept]
         items = np.where(own, pool.indices_at(chunk.offsets[rows]), chosen)
         columns = {
             name: (
@@ -186,7 +190,8 @@ class _RecentItemPool:
     """The items of recent records, from which negatives are sampled, each with its record's offset."""
 
     def __init__(self, spec: DrawSection, updates: UpdateRule | None) -> None:
-        self._spec, self._updates = spec, updates
+        self._spec = spec
+        self._updates = updates
         self.is_update: Bool = np.empty(0, np.bool_)
         self.has_unmarked_update = False
         self.items = pa.RecordBatch.from_pylist([])

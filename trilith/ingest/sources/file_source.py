@@ -98,7 +98,9 @@ class FileSource(Source):
         if event_ts_us is None:
             return  # the caller is a worker, whose partition names already say which records to read
         with self._names_lock:
-            self._trained_offsets, self._until_us, self._files = dict(learned), event_ts_us, None
+            self._trained_offsets = dict(learned)
+            self._until_us = event_ts_us
+            self._files = None
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match files by content to the `known` partition names from earlier reads. Return new notices for
@@ -108,7 +110,8 @@ class FileSource(Source):
             if self._files is None or not {*self._known_names, *self._parts}.issuperset(known):
                 self._assign_partition_names(known)
             self._known_names |= frozenset(known)
-            notes, self._notes = self._notes, []
+            notes = self._notes
+            self._notes = []
             return notes
 
     def count_records(self, partition: str) -> int:
@@ -251,7 +254,8 @@ class FileSource(Source):
     def _rescan(self) -> None:
         """List the files again to locate renamed ones. New files are ignored until the next run."""
         with self._names_lock:
-            before, self.files = self._files or {}, self._list_files()
+            before = self._files or {}
+            self.files = self._list_files()
             named, _ = self._identify_files([*before])
             self._files = {name: named.get(name, file) for name, file in before.items()}
 
@@ -266,7 +270,8 @@ class FileSource(Source):
     def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
         partitions = KnownPartitions(known)
         for _ in range(_MOST_LOOKS):
-            heads, notes = [], []
+            heads = []
+            notes = []
             try:
                 for file in self.files:
                     head = read_head(file)

@@ -87,13 +87,15 @@ class FollowedFiles(FileSource):
         if FilePart.from_name(partition).order is not None:  # shuffled by a run without `follow`
             yield from super().skim(partition, begin, None)
             return
-        at, retries = begin, 0
+        at = begin
+        retries = 0
         while True:
             file = self._file_with_bookmarks(partition, at)
             stamp = self._stamp.get(file.path)
             try:
                 for chunk in self.reader.read(file, at):
-                    at, retries = chunk.span.end, 0
+                    at = chunk.span.end
+                    retries = 0
                     yield chunk
                     if chunk.is_idle_marker and self._is_replaced(file, stamp):
                         break
@@ -135,7 +137,8 @@ class FollowedFiles(FileSource):
             for name, file in (self._files or {}).items()
             if file.path in self._unchanged and name in known
         }
-        every, paths = self.files, {file.path for file in kept.values()}
+        every = self.files
+        paths = {file.path for file in kept.values()}
         self.files = [file for file in every if file.path not in paths]
         try:
             named, notes = super()._identify_files(known)
@@ -168,7 +171,8 @@ class FollowedFiles(FileSource):
                 now.is_continuation_of(self._stamp[path], is_known=path in known)
                 for path, now in stamp.items()
             )
-            before, self._stamp = self._stamp, stamp
+            before = self._stamp
+            self._stamp = stamp
             if not is_same:
                 self.files = files
                 self._unchanged = frozenset(

@@ -88,14 +88,18 @@ class LogPartition:
                     is_full = rows + columns.num_rows > self._view.chunk_rows
                     if held and (is_full or n_bytes >= MOST_MERGED_BYTES):
                         yield self._build_chunk(concat_batches(held))
-                        held, rows, n_bytes = [], 0, 0
+                        held = []
+                        rows = 0
+                        n_bytes = 0
                     held.append(columns)
                     rows += columns.num_rows
                     n_bytes += records.get_total_buffer_size()
                     if rows > self._view.chunk_rows:
                         for at in range(0, rows, self._view.chunk_rows):
                             yield self._build_chunk(columns.slice(at, self._view.chunk_rows))
-                        held, rows, n_bytes = [], 0, 0
+                        held = []
+                        rows = 0
+                        n_bytes = 0
             except _FAULTS as error:
                 failure = error
             if rows:

@@ -141,7 +141,8 @@ class LogSource(EventLogSource):
 
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
-        poll_s, thread = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S), threading.get_ident()
+        poll_s = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S)
+        thread = threading.get_ident()
         if self._empty_polls >= _IDLE_POLLS:
             poll_s = _SLOWEST_POLL_S
         with local_writers.subscribe_to_appends(self._awaited_offsets(thread)) as grown:

@@ -30,7 +30,8 @@ class MemorySource(Source):
     """
 
     def __init__(self, table: pa.Table, columns: Iterable[str]) -> None:
-        self.table, schema = table, table.schema
+        self.table = table
+        schema = table.schema
         self._paths = {name: path for name in columns if (path := find_column(schema, name))}
         self._name: str | None = None
 

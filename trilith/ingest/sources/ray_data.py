@@ -168,7 +168,8 @@ def _rebatch(
             for batch in whole.slice(0, wanted).combine_chunks().to_batches():
                 yield done, batch
                 done += batch.num_rows
-            held, n_held = [whole.slice(wanted)], n_held - wanted
+            held = [whole.slice(wanted)]
+            n_held = n_held - wanted
 
 
 def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:

@@ -168,7 +168,8 @@ def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterat
 
 def _values_differ(first: str, other: str) -> bool:
     """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
-    values, others = hive_partition_values(first), hive_partition_values(other)
+    values = hive_partition_values(first)
+    others = hive_partition_values(other)
     return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 

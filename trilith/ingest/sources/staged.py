@@ -143,7 +143,8 @@ class StageSource(WrappedSource):
         self.stage = stage
         self._event_time = event_time
         self._until_us = until_us
-        self._begin_us, self._end_us = begin_us, end_us
+        self._begin_us = begin_us
+        self._end_us = end_us
 
     def partitions(self) -> Sequence[str]:
         return [

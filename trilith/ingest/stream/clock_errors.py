@@ -41,7 +41,8 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     for begin in _find_time_jumps(offsets, times, jump_us).tolist():
         at = int(offsets[begin])
         first, last = np.searchsorted(offsets, (at - _LOOK_BACK, at + _LOOK_AHEAD)).tolist()
-        before, after = times[first:begin], times[begin:last]
+        before = times[first:begin]
+        after = times[begin:last]
         falls = np.flatnonzero(np.diff(after[: _LONGEST_RUN + 1]) < -jump_us)
         if len(falls):
             length = _clock_error_length(before, after, int(falls[0]) + 1, jump_us)
@@ -81,12 +82,14 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     if offsets[0] < _STEPS_AROUND:
         # The first record of a partition has no step before it, so its fall is the jump.
         own = steps[: np.searchsorted(offsets, offsets[0] + _LONGEST_RUN, "right") - 1]
-        begins, heights = np.append(0, begins), np.append(-own.min(initial=0), heights)
+        begins = np.append(0, begins)
+        heights = np.append(-own.min(initial=0), heights)
     # In most logs nothing falls back, and then only the last records are in doubt.
     lowest = np.minimum.accumulate(times[::-1])[::-1][begins]
     following = np.searchsorted(offsets, offsets[begins] + _LOOK_AHEAD) - begins
     may_be = (times[begins] - lowest > jump_us) | (following <= _LONGEST_RUN)
-    begins, heights = begins[may_be], heights[may_be]
+    begins = begins[may_be]
+    heights = heights[may_be]
     around = begins[:, None] + np.arange(-_STEPS_AROUND, _STEPS_AROUND)
     inside = np.clip(around, 0, len(steps) - 1)
     is_near = (around == inside) & (np.abs(offsets[inside] - offsets[begins, None]) < _LONGEST_RUN)

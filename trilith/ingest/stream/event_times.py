@@ -87,7 +87,8 @@ class TimedChunk:
     def slice_offsets(self, begin: int, end: int | None) -> TimedChunk:
         """Return the records at the offsets [begin, end), or up to the chunk's end if `end` is None."""
         span = self.chunk.span
-        begin, end = max(begin, span.begin), span.end if end is None else min(end, span.end)
+        begin = max(begin, span.begin)
+        end = span.end if end is None else min(end, span.end)
         if (begin, end) == (span.begin, span.end):
             return self
         end = max(begin, end)
@@ -150,7 +151,8 @@ def iter_timed_chunks(
         return
     reach = 0 if max_jump_us is None else _REACH
     end = max(0, begin - reach)
-    behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
+    behind = np.empty((3, 0), np.int64)
+    largest = BEFORE_ALL
     context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
     chunks = (
@@ -215,7 +217,8 @@ def _flag_implausible_times(
         )
     # Exclude the records of deferred labels, such as purchases, from the second check. They are written long after
     # their event time, so the ordinary records around them would seem too far ahead by comparison.
-    is_judged, absurd = has_waited <= 1, np.zeros(count, np.bool_)
+    is_judged = has_waited <= 1
+    absurd = np.zeros(count, np.bool_)
     absurd[is_judged[own]] = implausible_time_mask(
         around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
     )
@@ -306,7 +309,8 @@ def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I
 
     sequence: Nearby times in partition order. If they often go backward, the jump may exceed `max_jump_us`.
     """
-    w, s = witnesses.shape[-1], sequence.shape[-1]
+    w = witnesses.shape[-1]
+    s = sequence.shape[-1]
     median = np.partition(witnesses, w // 2)[..., w // 2]
     steps = s // 2
     rare = max(2, steps // _RARE)
@@ -349,7 +353,8 @@ def _extract_times(
         if skim is not None:
             chunk = replace(chunk, columns=skim.complete(chunk.columns))
         values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
-        chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
+        chunk = reject_rows(chunk, reasons, values)
+        times = np.delete(times, list(reasons))
     kinds = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
     if has_final_labels(chunk.columns):
         # Each deferred label, such as a purchase, has its own delay. Use a hash of its name as its delay group.
@@ -368,7 +373,8 @@ def _with_lookahead(
     Reading ahead stops early if `is_settled` returns True or a live partition has no new records.
     """
     held: deque[Read] = deque()
-    is_open, failure = True, None
+    is_open = True
+    failure = None
     while held or is_open:
         while is_open and (
             not held
@@ -381,7 +387,8 @@ def _with_lookahead(
             try:
                 found = next(chunks, None)
             except SourceError as error:
-                found, failure = None, error
+                found = None
+                failure = error
             is_open = found is not None
             held.extend([found] if found is not None else [])
         if held:

@@ -118,7 +118,8 @@ class Prefetcher(CloseOnExit, Generic[T]):
             return item
         if not has_ended:
             return IDLE
-        failure, self._failure = self._failure, None
+        failure = self._failure
+        self._failure = None
         if failure is not None:
             raise failure
         raise StopIteration
@@ -142,7 +143,8 @@ class Prefetcher(CloseOnExit, Generic[T]):
     def _join_thread(self) -> bool:
         """Wait for the thread. Return False if it outlasts `close_s` in which no kernel was compiled."""
         while True:
-            was_compiling, compiled = is_compiling(), list[str]()
+            was_compiling = is_compiling()
+            compiled = list[str]()
             with on_compile(compiled.append):
                 self._thread.join(self._close_s)
             if not self._thread.is_alive():

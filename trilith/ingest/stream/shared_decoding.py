@@ -45,7 +45,9 @@ class _Lease:
 
     def __init__(self, folder: Path, rows: int) -> None:
         folder.mkdir(exist_ok=True)
-        self.folder, self.rows, handle = folder, rows, os.open(folder, os.O_RDONLY)
+        self.folder = folder
+        self.rows = rows
+        handle = os.open(folder, os.O_RDONLY)
         self.size_bytes = 0
         weakref.finalize(self, _release, folder, handle)
         fcntl.flock(handle, fcntl.LOCK_SH)

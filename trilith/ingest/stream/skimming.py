@@ -44,7 +44,8 @@ class Skim:
         return rows
 
     def _parse_lines(self, rows: pa.RecordBatch, name: str, parse: ParseLines) -> pa.RecordBatch:
-        lines, others = rows[name], rows.drop_columns([name])
+        lines = rows[name]
+        others = rows.drop_columns([name])
         if lines.null_count:
             has_line = lines.is_valid().to_numpy(zero_copy_only=False)
             parts = filter_rows(others, ~has_line), filter_rows(rows, has_line)

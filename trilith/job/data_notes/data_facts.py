@@ -157,7 +157,8 @@ def sample_spans(
 
 def read_span(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
     """Read a range of a partition's offsets with the reader that training uses."""
-    explode, max_jump_s = plan.examples.explode, plan.train.max_jump_s
+    explode = plan.examples.explode
+    max_jump_s = plan.train.max_jump_s
     reader = StreamReader(
         plan.source,
         plan.examples.event_time,
@@ -185,7 +186,8 @@ class _SampleTotals:
         self._unsteady: list[str] = []
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
-        explode, features = self._plan.examples.explode, self._plan.examples.features
+        explode = self._plan.examples.explode
+        features = self._plan.examples.features
         for raw in sample:
             if (raw.event_ts_us < 0).any():
                 raw, retimed = correct_event_times(raw)
@@ -202,7 +204,8 @@ class _SampleTotals:
                 self._add_batch(prepared)
 
     def _add_batch(self, prepared: PreparedBatch) -> None:
-        records, batch = prepared.records, prepared.batch
+        records = prepared.records
+        batch = prepared.batch
         rejected = records.rejected
         self._records += records.end - records.begin
         self._usability.record(records.end - records.begin, rejected)
@@ -266,7 +269,8 @@ def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterat
                 numbers = read_numbers(feature, column, rows)
                 is_absent = numbers.missing_mask
                 if len(finite := numbers.values[np.isfinite(numbers.values)]):
-                    least, most = float(finite.min()), float(finite.max())
+                    least = float(finite.min())
+                    most = float(finite.max())
             elif feature.is_vector:
                 vectors = extracted.dense[:, features.layout.dense_slices[feature.name]]
                 is_absent[:] = ~np.nan_to_num(vectors).any(axis=1)

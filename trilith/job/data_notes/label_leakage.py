@@ -32,10 +32,12 @@ class Leak(NamedTuple):
 
 def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
     """Return how a column gives away the labels, or None. `values` are numbers or codes of IDs; NaN is missing."""
-    values, labels = values[~np.isnan(labels)], labels[~np.isnan(labels)]
+    values = values[~np.isnan(labels)]
+    labels = labels[~np.isnan(labels)]
     if not len(labels) or not np.ptp(labels):
         return None
-    codes, is_positive = sorted_codes(values), labels > labels.min()
+    codes = sorted_codes(values)
+    is_positive = labels > labels.min()
     is_binary = not np.ptp(labels[is_positive])
     leak = _one_sided_leak(np.bincount(codes, is_positive), np.bincount(codes, ~is_positive))
     if not is_binary:
@@ -82,18 +84,23 @@ def summarize_lists(codes: I64, lengths: I64, weightings: list[F64], labels: F64
 def summarize_vectors(vectors: F64, labels: F64) -> tuple[F64, F64]:
     """Return the component that is most correlated with the labels, and a linear combination of the best ones."""
     scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + 1e-30)
-    best, is_fitted = scaled[:, np.argsort(-np.abs(labels @ scaled))[:16]], labels != 0
+    best = scaled[:, np.argsort(-np.abs(labels @ scaled))[:16]]
+    is_fitted = labels != 0
     return best[:, 0], best @ np.linalg.lstsq(best[is_fitted], labels[is_fitted], rcond=None)[0]
 
 
 def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:
     """Return the share of the labels' variance that the codes explain, by their means or by their order."""
-    counts, centered = np.bincount(codes), labels - labels.mean()
-    size, groups, total = len(codes), np.count_nonzero(counts), float(np.square(centered).sum())
+    counts = np.bincount(codes)
+    centered = labels - labels.mean()
+    size = len(codes)
+    groups = np.count_nonzero(counts)
+    total = float(np.square(centered).sum())
     # The share is unreliable if only a few labels differ from the others.
     if groups < 2 or min((centered > 0).sum(), (centered < 0).sum()) < 5:
         return 0.0
-    sums, shares = np.bincount(codes, centered), [0.0]
+    sums = np.bincount(codes, centered)
+    shares = [0.0]
     # Rare values fit any labels, so the values must recur, and the share is adjusted for their number.
     if size >= 4 * groups and (groups <= MOST_VALUES or not is_ordered):
         within = total - (sums**2 / np.maximum(counts, 1)).sum()
@@ -124,7 +131,8 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
     """Detect values that occur in only one class. The arguments count each value, the missing one first."""
 
     def is_pure(own: I64, other: I64, chosen: slice | I64, coverage: float) -> bool:
-        count, outside = own[chosen].sum(), other[chosen].sum()
+        count = own[chosen].sum()
+        outside = other[chosen].sum()
         rate = own.sum() / (own.sum() + other.sum())
         return bool(
             count >= coverage * own.sum()

@@ -39,7 +39,8 @@ _LEAST_VALUES, _LEAST_LISTS = 500, 60
 
 def check_label_leaks(preview: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
-    spec, reported = preview.examples, _label_columns(preview.examples)
+    spec = preview.examples
+    reported = _label_columns(preview.examples)
     computed = {column.name: tuple(column.of) for column in spec.features.computed}
     for feature in spec.features.features:
         for column in feature.columns:
@@ -104,12 +105,14 @@ def read_numbers(feature: Feature, column: str, rows: InputRows) -> NumericColum
 
 def check_feed_label(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
-    label, settings = task_of(preview.job).outside_events, preview.job.settings
+    label = task_of(preview.job).outside_events
+    settings = preview.job.settings
     if label is None:
         return
     if settings.join or settings.stages or isinstance(preview.source, MemorySource):
         return
-    name, has_events = label.label_columns[0], False
+    name = label.label_columns[0]
+    has_events = False
     for head in preview.heads:
         columns, _ = preview.examples.features.with_computed_columns(head.columns)
         rows = InputRows(columns, np.empty(0, np.int64), preview.examples.features.missing)
@@ -141,10 +144,12 @@ def check_label_delays(preview: DataPreview) -> Iterator[str]:
             preview.examples.features.with_computed_columns(columns)[0], np.empty(0, np.int64)
         )
         rows.encodings = preview.examples.encodings
-        times, labels = time.extract(rows), preview.examples.label.extract(rows)
+        times = time.extract(rows)
+        labels = preview.examples.label.extract(rows)
         known, reasons = delay.arrival_times(columns, times)
         good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])
-        waits, is_positive = (known - times)[good], labels.reshape(rows.size, -1)[good, 0] > 0
+        waits = (known - times)[good]
+        is_positive = labels.reshape(rows.size, -1)[good, 0] > 0
         if 10 <= is_positive.sum() <= len(good) - 10:
             short, long = sorted(np.median(waits[own]) for own in (is_positive, ~is_positive))
             # A gap of fewer than 100 records hardly moves the weights.

@@ -56,7 +56,8 @@ def merge_warnings(notes: Sequence[str], more: Iterable[str]) -> list[str]:
 
 
 def _check_first_values(preview: DataPreview) -> Iterator[str]:
-    chunks, explode = [], preview.examples.explode
+    chunks = []
+    explode = preview.examples.explode
     for records in preview.chunks:
         fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
         first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
@@ -92,7 +93,8 @@ def _check_missing_join(preview: DataPreview) -> Iterator[str]:
 
 def _check_numeric_only_model(preview: DataPreview) -> Iterator[str]:
     """Warn if a linear model has no IDs, and therefore takes one default step for each large batch."""
-    settings, features = preview.job.settings, preview.examples.features
+    settings = preview.job.settings
+    features = preview.examples.features
     is_tuned = settings.train.batch_size or settings.dense.optimizer or settings.labels
     if (
         settings.model.kind == "logistic"

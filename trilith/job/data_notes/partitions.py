@@ -44,7 +44,8 @@ def check_user_overlap(preview: DataPreview) -> Iterator[str]:
 
 def _users_and_times(preview: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
     """Yield the users and times of each previewed partition's first events."""
-    features, event_time = preview.examples.features, preview.examples.event_time
+    features = preview.examples.features
+    event_time = preview.examples.event_time
     feature = {feature.name: feature for feature in features.fid_features}[user]
     for records in preview.chunks:
         times_us = np.zeros(records.num_rows, np.int64)

@@ -116,7 +116,8 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
     present = np.flatnonzero(~numbers.missing_mask)
     if not len(present):
         return None
-    column, times = take_rows(column, present), times[present]
+    column = take_rows(column, present)
+    times = times[present]
     is_read = (times >= 0).mean() >= 0.5
     read = (
         f"read as {_format_time(times[times >= 0][0])}"
@@ -155,7 +156,8 @@ def _format_time(time_us: int) -> str:
 
 def check_time_order(preview: DataPreview) -> Iterator[str]:
     """Yield a warning if a file is in reverse time order, or is sorted by something else."""
-    event_time, section = preview.examples.event_time, preview.job.settings.source
+    event_time = preview.examples.event_time
+    section = preview.job.settings.source
     if not isinstance(section, FilesSource) or not isinstance(event_time, EventTimeSpec):
         return  # only files with timestamps can be sorted
     if section.order_by is not None or section.follow:
@@ -175,7 +177,8 @@ def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
     if len(times) < _LEAST_TIMES:
         return None
     steps = np.diff(times)
-    falls, rises = int((steps < 0).sum()), int((steps > 0).sum())
+    falls = int((steps < 0).sum())
+    rises = int((steps > 0).sum())
     if falls > 1 + 4 * rises:
         return "has its newest record first"
     if lateness_s is None:

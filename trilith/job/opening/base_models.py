@@ -118,7 +118,8 @@ class StoredBases:
             )
 
     def newest_model_number(self) -> int:
-        newest, now_s = self._newest, self.clock.monotonic_s()
+        newest = self._newest
+        now_s = self.clock.monotonic_s()
         if newest.polled_s is None or now_s - newest.polled_s >= self.poll_every_s:
             newest.polled_s = now_s
             threading.Thread(target=self._try_poll, name="bases", daemon=True).start()
@@ -200,7 +201,8 @@ class StoredBases:
         manifest = snapshot.manifest
         if not manifest.has_trained_model:
             return f"it was created before job {self.spec.name} had trained"
-        stored, own = manifest.description.features, self.features
+        stored = manifest.description.features
+        own = self.features
         if own is None:
             return ""
         if stored is None:

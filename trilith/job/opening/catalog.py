@@ -135,7 +135,8 @@ def _export_section(job: LoadedJob, path: Path) -> Any:
 
     If the file has the same format as the catalog in `stages`, reuse that catalog's settings. Otherwise use defaults.
     """
-    stages, file = job.settings.stages, DataFileFinder(str(path))()[0]
+    stages = job.settings.stages
+    file = DataFileFinder(str(path))()[0]
     own: Any = stages and (stages.history if stages.catalog else stages.items)
     kind = detect_format(file) or ("jsonl" if ".json" in file.suffixes else None)
     keys: dict[str, Any] = {"format": kind or "csv"}

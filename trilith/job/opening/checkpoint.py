@@ -88,7 +88,8 @@ class Checkpoint:
 
     def shard_specs(self) -> tuple[ShardSpec, ...]:
         """Return the shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
-        specs, count = self.spec.shards, len(self.manifest.shards)
+        specs = self.spec.shards
+        count = len(self.manifest.shards)
         specs = specs if len(specs) == count else redistribute_shards(specs, count)
         if found := find_incompatibilities(self.manifest.description, describe_model(specs)):
             raise IncompatibleModelError(self.location.url, found)
@@ -117,7 +118,9 @@ class Checkpoint:
 
     def load_into(self, replica: Replica, buckets: BucketRange = ALL_BUCKETS) -> None:
         """Replace a replica's weights with those of the checkpoint."""
-        location, source, specs = self.location, self.manifest, self.shard_specs()
+        location = self.location
+        source = self.manifest
+        specs = self.shard_specs()
         damaged: set[str] = set()
         replica.forget(self.spec.examples.features, read_deletions(location))
         while True:

@@ -37,7 +37,8 @@ def resolve_events_section(job: LoadedJob) -> EventsServiceSection | None:
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
-    limited, at = [token.feedback_only for token in section.tokens], ("events", "tokens")
+    limited = [token.feedback_only for token in section.tokens]
+    at = ("events", "tokens")
     if limited and all(limited):
         job.reject(at, "the job itself needs a token without feedback_only; add a secret one")
     if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:

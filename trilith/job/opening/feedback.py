@@ -37,7 +37,9 @@ _ACTIONS = "actions"
 def check_feedback_path(job: LoadedJob) -> None:
     """Raise JobFileError if a serving job would accept impressions or feedback but never train on them."""
     settings = job.settings
-    events, join, impressions = settings.events, settings.join, settings.serve.impressions
+    events = settings.events
+    join = settings.join
+    impressions = settings.serve.impressions
     others = () if events is None else events.other_streams
     if join is not None and impressions is not None and impressions.stream not in others:
         _check_impressions_are_joined(job, join, impressions.stream)
@@ -68,7 +70,8 @@ def check_feedback_path(job: LoadedJob) -> None:
 
 def missing_join_reason(job: LoadedJob) -> str | None:
     """Return an error message if no joiner reads the job's logged impressions, or else None."""
-    settings, impressions = job.settings, job.settings.serve.impressions
+    settings = job.settings
+    impressions = job.settings.serve.impressions
     others = () if settings.events is None else settings.events.other_streams
     if (
         impressions is None
@@ -100,8 +103,11 @@ def _check_impressions_are_joined(job: LoadedJob, join: JoinSection, stream: str
 
 def resolve_stream_rules(job: LoadedJob) -> StreamRules:
     """Derive the rules by which the job's events service checks records. Raises JobFileError."""
-    events, join = job.settings.events, job.settings.join
-    source_rules, join_rules, misplaced = None, None, {}
+    events = job.settings.events
+    join = job.settings.join
+    source_rules = None
+    join_rules = None
+    misplaced = {}
     source = _source_folder(job)
     if source is not None and _is_events_folder(job, source.parent):
         source_rules = _source_rules(job, source.name)
@@ -119,7 +125,8 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
                 else f"the joiner reads {name!r} from Kafka (join.kafka); produce these records to that topic"
             )
     others = frozenset(() if events is None else events.other_streams)
-    unjoined, impressions = None, job.settings.serve.impressions
+    unjoined = None
+    impressions = job.settings.serve.impressions
     if impressions is not None and join is None:
         # The job's own replicas write this stream.
         others |= {impressions.stream}
@@ -140,8 +147,10 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
 
 
 def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldRules:
-    settings, task = job.settings, task_of(job)
-    item, events = task.item, task.events
+    settings = job.settings
+    task = task_of(job)
+    item = task.item
+    events = task.events
     names = {*columns, TIME, settings.slate_column, deduplication_column(settings.source)}
     names.update(
         settings.train.metrics.group_by,
@@ -167,7 +176,8 @@ def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldR
 
 
 def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
-    settings, explode = job.settings, job.settings.explode
+    settings = job.settings
+    explode = job.settings.explode
     features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*used_columns(job), *features}
@@ -189,7 +199,8 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
-    events, impressions = job.settings.events, impression_settings(job)
+    events = job.settings.events
+    impressions = impression_settings(job)
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
         join.impressions,
@@ -211,7 +222,8 @@ def reads_joined_examples(job: LoadedJob, join: JoinSection) -> bool:
     """Return whether the job's source is the stream of examples that its joiner writes."""
     if join.kafka is not None:
         return getattr(job.settings.source, "topic", None) == join.examples
-    source, examples = _source_folder(job), _real_path(streams_folder(job) / join.examples)
+    source = _source_folder(job)
+    examples = _real_path(streams_folder(job) / join.examples)
     return source is not None and _real_path(source).is_relative_to(examples)
 
 

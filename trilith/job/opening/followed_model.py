@@ -90,7 +90,8 @@ def describe_followed_model(
             )
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
-    url, location = store.url, open_location(store.url)
+    url = store.url
+    location = open_location(store.url)
     manifest = CheckpointCatalog(location).newest_intact(warn=logger.warning)
     if manifest is None or not manifest.has_trained_model:
         raise NoCheckpointError(
@@ -108,7 +109,8 @@ def describe_followed_model(
             f"run trilith train {source.file} first, which converts the stored weights",
         )
     if host is not None:
-        task, recommend = task_of(host), host.settings.serve.recommend
+        task = task_of(host)
+        recommend = host.settings.serve.recommend
         if recommend is not None and spec.examples.features.recommended is not None:
             # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
             availability_filters(recommend, spec.examples.features)
@@ -128,7 +130,8 @@ def describe_followed_model(
 
 
 def _check_same_model(job: LoadedJob, host: LoadedJob, store: str) -> None:
-    keys, host_keys = _serving_keys(job), _serving_keys(host)
+    keys = _serving_keys(job)
+    host_keys = _serving_keys(host)
     if changed := [key for key in keys | host_keys if keys.get(key) != host_keys.get(key)]:
         raise SpecError(
             f"store {redact_url(store)} belongs to this job, from which {job.name} differs in "

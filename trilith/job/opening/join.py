@@ -84,7 +84,8 @@ def _to_microseconds(seconds: float) -> int:
 
 def streams_folder(job: LoadedJob) -> Path:
     """Return the folder of the streams that the job joins or receives events for."""
-    events, join = job.settings.events, job.settings.join
+    events = job.settings.events
+    join = job.settings.join
     path = (None if join is None else join.path) or ("events" if events is None else events.folder)
     return job.document.resolve_path(str(path))
 
@@ -168,7 +169,8 @@ def open_join(
             ("join", "joiners"),
             f"the job has {section.joiners} joiner(s), not {parts}; start each with --part K/{section.joiners}",
         )
-    folder, consumer = streams_folder(job), joiner_consumer_name(part, parts)
+    folder = streams_folder(job)
+    consumer = joiner_consumer_name(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [path.name for path in state.glob("*")]
     if any(name not in {joiner_consumer_name(n, parts) for n in range(parts)} for name in others):
@@ -183,7 +185,8 @@ def open_join(
     own = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
     opened = _open_log_streams if section.kafka is None else _open_kafka_streams
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
-    commit_every_s, await_s = section.commit_every, 0.0
+    commit_every_s = section.commit_every
+    await_s = 0.0
     if commit_every_s is None:
         # Servers write impressions every gather_s seconds, or twice as often if busy. Commit a little more often than a
         # busy server writes. Wait for the next impressions a little longer than gather_s, because a write may be late.
@@ -238,7 +241,8 @@ def _open_log_streams(
     from trilith.ingest.log.streams import LogStreams
     from trilith.ingest.sources.log_source import LogSource
 
-    folder, name = streams_folder(job), joiner_consumer_name(part.number, part.parts)
+    folder = streams_folder(job)
+    name = joiner_consumer_name(part.number, part.parts)
     source = partial(
         LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
     )
@@ -295,10 +299,8 @@ def _open_kafka_streams(
         topic = KafkaTopic(kafka.servers, name, settings)
         return SharedTopic(topic, view, share) if is_shared else KafkaTopicSource(topic, view)
 
-    impressions, actions = (
-        open_topic_source(section.impressions),
-        open_topic_source(section.actions),
-    )
+    impressions = open_topic_source(section.impressions)
+    actions = open_topic_source(section.actions)
     examples = KafkaTopic(kafka.servers, section.examples, settings)
     name = joiner_consumer_name(part.number, part.parts)
     sink = partial(KafkaSink, examples, name, takes_over=False)

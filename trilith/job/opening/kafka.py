@@ -73,7 +73,8 @@ def resolve_registry(
 ) -> Registry | None:
     """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
     check_registry(section, document, *place)
-    own, place = section.registry, (*place, "registry")
+    own = section.registry
+    place = (*place, "registry")
     if own is None:
         return None
     # By default the client would use its own CA bundle instead of the system's.
@@ -98,7 +99,8 @@ def check_registry(
     section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> None:
     """Raise JobFileError if the payload and registry settings at key path `place` are inconsistent."""
-    own, at = section.registry, (*place, "registry")
+    own = section.registry
+    at = (*place, "registry")
     has_schemas = section.payload in ("avro", "protobuf")
     if own is None:
         if has_schemas:

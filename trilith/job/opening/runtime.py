@@ -63,7 +63,9 @@ class ProcessCounts:
 def resolve_training(job: LoadedJob) -> TrainingSettings:
     """Derive the training settings from the train section and the rest of the job. Raises JobFileError."""
     timed = resolve_timestamps(job) is not None
-    train, loss, task = job.settings.train, Defaults(job).loss, task_of(job)
+    train = job.settings.train
+    loss = Defaults(job).loss
+    task = task_of(job)
     heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)
     with job.located_at("train", "metrics"):
@@ -90,7 +92,8 @@ def resolve_training(job: LoadedJob) -> TrainingSettings:
         job.reject(("train", "memory"), "the limit must be above 0, such as 8GiB")
     if train.max_jump_s == 0:
         job.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
-    stages, source = job.settings.stages, job.settings.source
+    stages = job.settings.stages
+    source = job.settings.source
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
     is_endless = not (stages or train.max_examples or getattr(source, "records", True))
@@ -175,7 +178,8 @@ def _check_split_columns(job: LoadedJob) -> None:
 
 def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     """Resolve `serve.impressions`. A job with historical data also logs each impression's time in event_time.column."""
-    section, time = job.settings.serve.impressions, job.settings.event_time
+    section = job.settings.serve.impressions
+    time = job.settings.event_time
     if section is None:
         return None
     section = replace(
@@ -220,7 +224,8 @@ def impressions_producer_factory(
     job: LoadedJob,
 ) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
     """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
-    section, join = job.settings.serve.impressions, job.settings.join
+    section = job.settings.serve.impressions
+    join = job.settings.join
     if section is None or join is None or join.kafka is None:
         return None
     from trilith.job.opening.kafka import open_producer
@@ -310,7 +315,8 @@ def check_warm_start(
 
 def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None) -> ClusterSection:
     """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
-    section, train = job.settings.cluster, job.settings.train
+    section = job.settings.cluster
+    train = job.settings.train
     if spread is not None:
         require_compatible(job.document, "--cluster")
     wanted = spread or ProcessCounts()

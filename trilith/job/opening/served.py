@@ -51,7 +51,9 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
 
     recommended: The name of the feature whose IDs servers recommend, if any.
     """
-    settings, join, logged = job.settings, job.settings.join, impression_settings(job)
+    settings = job.settings
+    join = job.settings.join
+    logged = impression_settings(job)
     if join is None or not reads_joined_examples(job, join) or settings.drawn_negatives:
         return None
     trained = [label.column for label in settings.label_sections]
@@ -80,7 +82,8 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
 
 
 def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
-    value, sections = resolve_value(job), job.settings.labels or ()
+    value = resolve_value(job)
+    sections = job.settings.labels or ()
     return tuple(
         LoopLabel(
             head.name,
@@ -101,8 +104,10 @@ def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
     join = resolve_join_spec(job)
     if join is None or column not in (names := [label.name for label in join.labels]):
         return 0.0, False
-    number, written_us = names.index(column), join.write_delay_us or 0
-    label, final_us = join.labels[number], join.deferred_delays_us.get(number, written_us)
+    number = names.index(column)
+    written_us = join.write_delay_us or 0
+    label = join.labels[number]
+    final_us = join.deferred_delays_us.get(number, written_us)
     adds_late = label.keep in ("occurred", "first")
     if join.policy == "fake_negatives":
         final_us = label.window_us

@@ -189,7 +189,8 @@ def _warn_of_absent_attributes(path: str, absent: Sequence[str], known: Sequence
 
 def _required_columns(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
     """Return the columns that files must have."""
-    optional, stages = serving_columns(job), job.settings.stages
+    optional = serving_columns(job)
+    stages = job.settings.stages
     if stages is not None and stages.history == job.settings.source:
         optional |= attribute_columns(job)  # attributes may come from the catalog or live stream
     return [name for name in wanted if name not in optional]
@@ -272,8 +273,10 @@ def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
 
 def _check_no_output_overlap(job: LoadedJob, source: str) -> None:
     """Raise JobFileError if the source's path also matches the job's quarantine file or checkpoint store."""
-    settings, folder = job.settings, job.document.folder
-    quarantine, store = settings.train.quarantine, settings.store
+    settings = job.settings
+    folder = job.document.folder
+    quarantine = settings.train.quarantine
+    store = settings.store
     if quarantine is not None and would_include(source, folder / quarantine):
         job.reject(
             ("train", "quarantine"),

@@ -140,7 +140,8 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
 
 
 def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
-    past, source = section.history, job.settings.source
+    past = section.history
+    source = job.settings.source
     if isinstance(past, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
         return (past.servers, past.topic) == (source.servers, source.topic)
     is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))

@@ -93,7 +93,9 @@ def iter_passes(
     plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield (pass number, batches) for each pass, resuming at the shards' offsets. `unread` collects read errors."""
-    partitions, states, pacing = request.partitions, request.states, request.pacing
+    partitions = request.partitions
+    states = request.states
+    pacing = request.pacing
     source, stage = source_for_partitions(plan.source, partitions)
     source.match_partitions(partitions)
     existing = source.partitions()
@@ -146,7 +148,8 @@ def _make_skim(plan: Plan) -> Skim:
 
     These columns decide where batches end, so all workers need them to cut the stream in the same places.
     """
-    clock, explode = plan.examples.event_time, plan.examples.explode
+    clock = plan.examples.event_time
+    explode = plan.examples.explode
     times = [] if isinstance(clock, OffsetClock) else [clock.column]
     items = [] if explode is None else explode.columns[:1]
     return Skim({*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL})
@@ -182,7 +185,9 @@ def _make_stream_reader(
     keeps_slates: bool = True,
     **options: Any,
 ) -> StreamReader:
-    train, explode, features = plan.train, plan.examples.explode, plan.examples.features
+    train = plan.train
+    explode = plan.examples.explode
+    features = plan.examples.features
     batch_size = size_at(0)
     sizes = None if explode is None else OffsetSizes(explode.sizes)
     if _has_padded_offsets(plan, stage):
@@ -265,11 +270,13 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
 
     To schedule the repeats, the object may read records a second time. It does so only if the source cannot grow.
     """
-    examples, model = plan.examples, Pipeline.from_model(plan.make_model())
+    examples = plan.examples
+    model = Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
     is_stepwise = (plan.task.presets.grain or plan.train.grain) != "example"
-    is_finite, is_fake = not source.may_grow, model.loss.name.startswith("fake")
+    is_finite = not source.may_grow
+    is_fake = model.loss.name.startswith("fake")
     others = examples.explode, examples.sampling, examples.catalog_update_rule, plan.train.replay
     is_possible = _can_merge_batches(plan, stage) and not (
         any(others) or plan.train.unique or is_fake
@@ -283,8 +290,10 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
             found.extend(_reread_span(plan, clock, request, span))
         return found
 
-    is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
-    reader, size = read_span if reads else None, plan.train.batch_size
+    is_timed = not isinstance(examples.event_time, OffsetClock)
+    reads = is_finite and is_possible
+    reader = read_span if reads else None
+    size = plan.train.batch_size
     return Counting(
         examples.weight,
         reader,

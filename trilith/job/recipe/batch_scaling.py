@@ -32,7 +32,8 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
     shapes = [shape for shape in model.dense_shapes().values() if shape.optimizer is None]
     weights = sum(math.prod(shape.shape) for shape in shapes)
     wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
-    size, reason = usual.size, usual.reason
+    size = usual.size
+    reason = usual.reason
     while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):
         size *= 2
         reason = f"the default for {weights / 1e6:.0f} million dense weights"

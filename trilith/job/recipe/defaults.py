@@ -136,7 +136,8 @@ class Defaults:
 
     def shrinks_to_base_rate(self, stored: ModelRecipe | None) -> Decision[bool]:
         """Return whether predictions shrink toward the base rate while the model loses to it (docs/design/optimizers.md#floor)."""
-        settings, key = self.job.settings, "train.floor"
+        settings = self.job.settings
+        key = "train.floor"
         if self._presets.floor is not None:
             return self._presets.floor
         if not self.loss.logistic_labels:
@@ -186,7 +187,8 @@ class Defaults:
     @property
     def precision(self) -> Decision[str]:
         """The precision of matrix products in training. Any value but float32 depends on the CPU."""
-        wanted, key = self.job.settings.train.precision, "train.precision"
+        wanted = self.job.settings.train.precision
+        key = "train.precision"
         if not isinstance(self.job.settings.model, DeepFmModel | DcnModel):
             return Decision("float32")
         if wanted == "auto" and self.loss.numeric_labels:
@@ -217,7 +219,8 @@ class Defaults:
 
             options[STEP_SCALES] = StepScaler(dense.clip_norm, dense.warm_up_steps)
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
-        bias, precision = self.recipe.initial_bias.value, self.precision.value
+        bias = self.recipe.initial_bias.value
+        precision = self.precision.value
         spec = PipelineSpec(
             layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
         )

@@ -67,7 +67,8 @@ def _scope(section: str, name: str) -> Scope:
 
 def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
     """Return a job's model definition: the keys of a valid job file with the same model and a placeholder source."""
-    root, settings = job.document.root, job.settings
+    root = job.document.root
+    settings = job.settings
     definition: dict[str, Any] = {"job": job.name}
     definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
     # The job's source may imply the time and label columns. The placeholder source does not, so state them explicitly.

@@ -134,7 +134,8 @@ def build_feature_spec(
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
-    serve, task = job.settings.serve, task_of(job)
+    serve = job.settings.serve
+    task = task_of(job)
     ids = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
     named = ids.get(task.candidate or "")
     columns = (serve.impressions and serve.impressions.item, named, "item", "item_id")
@@ -237,7 +238,8 @@ def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
 
     These are catalog updates, and a feed's events that belong to no request.
     """
-    rule, label = catalog_update_rule(job, (REQUEST, ACTION)), task_of(job).outside_events
+    rule = catalog_update_rule(job, (REQUEST, ACTION))
+    label = task_of(job).outside_events
     if rule is None or label is None:
         return rule
     users = filter(None, [label.user, label.guest])
@@ -286,11 +288,13 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
     Returns None if the job ranks by its first label.
     """
     serve = job.settings.serve
-    weights, path = serve.value, ["serve", "value"]
+    weights = serve.value
+    path = ["serve", "value"]
     if serve.recommend is not None and serve.recommend.value is not None:
         if weights is not None:
             job.reject((*path,), "serve.recommend.value is set too; keep one of them")
-        weights, path = serve.recommend.value, ["serve", "recommend", "value"]
+        weights = serve.recommend.value
+        path = ["serve", "recommend", "value"]
     if weights is None:
         return None
     from trilith.model.value import ValueFormula

@@ -37,7 +37,8 @@ def with_cross_counts(
     given: RecipeInputs, features: FeatureSpec
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
-    job, wanted = given.job, given.job.settings.pairs
+    job = given.job
+    wanted = given.job.settings.pairs
     loss = Defaults(job).loss
     if wanted is None:
         reason = "weighted rows may be aggregates, whose counts would leak labels"
@@ -63,7 +64,8 @@ def with_cross_counts(
         reason = "the first pairs of features; `trilith init` selects by gain"
         reason = reason if next(every, None) else "all pairs of features"
     else:
-        pairs, reason = section.of, "the job lists them"
+        pairs = section.of
+        reason = "the job lists them"
         _check_feature_pairs(job, pairs, members)
     pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
@@ -125,7 +127,8 @@ def _subdivide_buckets(member: Member, bits: int) -> Member:
         return member
     if not member.edges:
         return member._replace(ignored_bits=_COARSE - bits)
-    edges, shares = np.array(member.edges), np.arange(1, 2**bits) / 2**bits
+    edges = np.array(member.edges)
+    shares = np.arange(1, 2**bits) / 2**bits
     outer = 4**shares - 1
     inner = edges[:-1, None] + np.diff(edges)[:, None] * shares
     ends = edges[0] - (edges[1] - edges[0]) * outer, edges[-1] + (edges[-1] - edges[-2]) * outer

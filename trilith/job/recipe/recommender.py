@@ -23,7 +23,8 @@ _NO_CONTEXT_KINDS = (Cross.kind, History.kind)
 
 def selection_rules(job: LoadedJob) -> SelectionRules | None:
     """Return the job's selection rules with their user, or None if it has none. Raises JobFileError."""
-    task, path = task_of(job), ("serve", "recommend", "selection")
+    task = task_of(job)
+    path = ("serve", "recommend", "selection")
     if (rules := task.selection) is None:
         return None
     users = [

@@ -55,7 +55,8 @@ def resolve_recipe(given: RecipeInputs, features: FeatureSpec) -> tuple[ModelRec
     stacking = (
         decide_stacking(given) if statistics.value or features.pair_counts else Decision(False)
     )
-    defaults, stored = Defaults(given.job), given.stored
+    defaults = Defaults(given.job)
+    stored = given.stored
     initial_bias = defaults.initial_bias(stored)
     was_set_by = stored.initial_bias.key if stored and not given.is_new else None
     if was_set_by and initial_bias.value is None and given.job.settings.model.dependencies:
@@ -106,12 +107,15 @@ def _item_feature(given: RecipeInputs, features: FeatureSpec) -> str | None:
 
 def _label_encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
     """Return the stored encodings of the binary labels, or for a new model those of its first records."""
-    settings, found, data = given.job.settings, dict[str, str](), given.data
+    settings = given.job.settings
+    found = dict[str, str]()
+    data = given.data
     stored = (given.stored and given.stored.labels.value) or {}
     # Reading the first records of a remote stream would delay every start.
     is_cheap = isinstance(settings.source, FilesSource) and not settings.stages
     for label in settings.label_sections:
-        name, joined = label.column, settings.join and settings.join.labels.get(label.column)
+        name = label.column
+        joined = settings.join and settings.join.labels.get(label.column)
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue
         # A warm start has its own data. If that shows no encoding, it may use either standard one.

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 def with_item_sampling(job: LoadedJob, features: FeatureSpec, model: Model) -> FeatureSpec:
     """Return the features, with `stride` set if the model has a retrieval loss. Raises JobFileError."""
-    core, options = find_module_core(model), job.settings.model
+    core = find_module_core(model)
+    options = job.settings.model
     if not (isinstance(options, PyTorchModel) and core and "items" in core.loss_arguments):
         require_compatible(job.document, "loss without items")
         return features

@@ -61,7 +61,8 @@ def infer_slates(
     given: RecipeInputs, features: FeatureSpec, *, has_ties: bool
 ) -> Decision[InferredSlates | None]:
     """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
-    job, label = given.job, task_of(given.job).target()
+    job = given.job
+    label = task_of(given.job).target()
     if job.settings.slates == "off" or task_of(job).presets.slates or resolve_delay(job):
         return Decision(None)
     weight = job.settings.weight
@@ -84,7 +85,8 @@ def infer_slates(
     rows = InputRows(records, places, features.missing)
     times_us = places if time is None else time.extract(rows)
     permutation = np.random.default_rng(0).permutation(places)
-    best, best_share = None, _LEAST_SHARE + 2 / len(places) ** 0.5
+    best = None
+    best_share = _LEAST_SHARE + 2 / len(places) ** 0.5
     lists = [field.name for field in records.schema if is_list(field.type)]
     names = [name for name in features.columns if name not in lists[_MOST_LISTS:]]
     ids = {name: slate_keys(records, [name], features.missing) for name in names}
@@ -111,7 +113,8 @@ def infer_slates(
 
 def _slates_by_time(column: str, times_us: I64, labels: U64) -> InferredSlates | None:
     """Return slates that pauses separate, if adjacent labels agree more or less often across a pause."""
-    gaps_us, agrees = np.abs(np.diff(times_us)), labels[1:] == labels[:-1]
+    gaps_us = np.abs(np.diff(times_us))
+    agrees = labels[1:] == labels[:-1]
     gap_us = min(int(gaps_us.mean()), _LONGEST_GAP_US)
     rule = InferredSlates(column, 2, gap_us, is_time=True)
     is_pause = gaps_us > gap_us
@@ -128,9 +131,11 @@ def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
     places = np.arange(len(ids))
     slates = rule.starts(ids, places, places)
     order = np.argsort(slates, kind="stable")
-    differs, is_border = np.diff(labels[order]) != 0, np.diff(slates[order]) != 0
+    differs = np.diff(labels[order]) != 0
+    is_border = np.diff(slates[order]) != 0
     values, counts = np.unique(labels, return_counts=True)
-    within, between = differs[~is_border].mean(), differs[is_border].mean()
+    within = differs[~is_border].mean()
+    between = differs[is_border].mean()
     if within < between / 4:
         # In a table that is sorted by label, different groups also agree far more often than by chance. A value
         # that recurs in several groups is then an ordinary feature, whereas a value with one group reveals its label.
@@ -158,7 +163,8 @@ def find_grouping(given: RecipeInputs, features: FeatureSpec) -> tuple[bool, boo
     """Return `has_grouped_ties` and `is_grouped` of the ModelRecipe. A tie is a run of records with equal times."""
     if given.stored and not given.is_new:
         return given.stored.has_grouped_ties, given.stored.is_grouped
-    task, time = task_of(given.job), resolve_timestamps(given.job)
+    task = task_of(given.job)
+    time = resolve_timestamps(given.job)
     slate = [*filter(None, [given.job.settings.slate_column])]
     label = task.target().label_columns[:1]
     names = [feature.columns[0] for feature in features.features if type(feature) is Categorical]
@@ -213,7 +219,8 @@ def _is_grouped(ids: U64, ties: I64) -> bool:
 
 def decide_ignores_order(given: RecipeInputs, features: FeatureSpec) -> Decision[bool]:
     """Return whether a recommender shuffles its records, because they have no times and their items are sorted."""
-    events, source = task_of(given.job).events, given.job.settings.source
+    events = task_of(given.job).events
+    source = given.job.settings.source
     if events is None or not isinstance(source, FilesSource):
         return Decision(False)
     is_timed = resolve_timestamps(given.job) is not None
@@ -237,11 +244,13 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
     _, codes, counts = np.unique(items, return_inverse=True, return_counts=True)
     order = np.argsort(users, kind="stable")
     is_step = (np.diff(users[order]) == 0) & (np.diff(codes[order]) != 0)
-    before, after = order[:-1][is_step], order[1:][is_step]
+    before = order[:-1][is_step]
+    after = order[1:][is_step]
     if len(before) < _FEWEST_RECORDS:
         return False
     for key in (counts[codes], *keys):
-        rises, falls = np.sum(key[after] > key[before]), np.sum(key[after] < key[before])
+        rises = np.sum(key[after] > key[before])
+        falls = np.sum(key[after] < key[before])
         if max(rises, falls) > _SORTED_SHARE * max(rises + falls, _FEWEST_RECORDS / 4):
             return True
     # Readers of news never go back either, but their events interleave. A sorted log groups its users or items.
@@ -277,7 +286,8 @@ def _first_records(
         return None  # a run reports this when it opens the source, after the job's other errors
     if records is not None and unique:
         # Training drops duplicate events. Here, an event and its duplicate would look like a slate with one label.
-        time, places = resolve_event_time(given.job), np.arange(len(records))
+        time = resolve_event_time(given.job)
+        places = np.arange(len(records))
         if isinstance(time, OffsetClock):
             times_us = time.event_times_us(places)
         else:

@@ -62,7 +62,8 @@ def build_shard_specs(
 
     The ID namespaces of a stored model's removed features stay reserved.
     """
-    job, learned = defaults.job, defaults.learned
+    job = defaults.job
+    learned = defaults.learned
     _check_tables(job, features)
     described = describe_features(features)
     reserved: Features = ()

@@ -23,11 +23,15 @@ _KEEPS_TIES = "history feature, label delay, feed, bandit, source.follow, join"
 
 def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
     """Return how a job shuffles the records that no run has read, or None if it keeps their order."""
-    source, examples, slate = job.settings.source, spec.examples, job.settings.slate_column
+    source = job.settings.source
+    examples = spec.examples
+    slate = job.settings.slate_column
     if not isinstance(source, FilesSource) or source.shuffle is False:
         return None
-    time, inferred = job.settings.event_time, spec.recipe.inferred_slates.value
-    group, events = inferred.column if inferred else slate, spec.task.events
+    time = job.settings.event_time
+    inferred = spec.recipe.inferred_slates.value
+    group = inferred.column if inferred else slate
+    events = spec.task.events
     is_forced = source.shuffle or spec.recipe.ignores_order.value
     has_ties = time and spec.recipe.has_grouped_ties and source.order_by in (None, time.column)
     if has_ties and not is_forced and not has_traits(job.document, _KEEPS_TIES):

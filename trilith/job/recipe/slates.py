@@ -25,7 +25,8 @@ _LEAST_RECORDS = 16
 
 def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
-    settings, own = given.job.settings, configured_slates(given.job)
+    settings = given.job.settings
+    own = configured_slates(given.job)
     if (preset := task_of(given.job).presets.slates) is not None:
         return preset
     is_new = given.version > LEGACY_VERSION
@@ -84,7 +85,8 @@ def has_ranking_metrics(job: LoadedJob) -> bool:
 
 def _ranks_candidates(job: LoadedJob) -> bool:
     """Return whether the job file of a closed loop implies that a request has several candidates."""
-    settings, logged = job.settings, job.settings.serve.impressions
+    settings = job.settings
+    logged = job.settings.serve.impressions
     if settings.slates is not None:
         return settings.slates != "off"
     if task_of(job).candidate or (logged and logged.top):

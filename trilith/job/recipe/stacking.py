@@ -16,7 +16,8 @@ _KEY = "statistics.stacking"
 
 def decide_stacking(given: RecipeInputs) -> Decision[bool]:
     """Return whether a job with statistics or pair counts has a stacked regression."""
-    settings, loss = given.job.settings, Defaults(given.job).loss
+    settings = given.job.settings
+    loss = Defaults(given.job).loss
     if (preset := task_of(given.job).presets.stacking) is not None:
         return preset
     if settings.pairs is not None and loss.stacked_labels:

@@ -72,12 +72,11 @@ def with_state_tables(
         if isinstance(enricher, PairCounts):
             tables.append(enricher.table_spec(ttl_s, len(shards)))
         elif enricher is not features.statistics:
-            width, own = (
-                enricher.width,
-                {slots[name]: ttl_s[slots[name]] for name in enricher.key_features},
-            )
+            width = enricher.width
+            own = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
             if (before := stored.get(enricher.table)) is not None:
-                width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
+                width = max(width, before.width)
+                own = {**dict.fromkeys(before.slots, 1), **own}
             tables.append(state_table_spec(enricher.table, width, enricher.rule, own))
     for name, before in stored.items():
         if all(table.name != name for table in tables):
@@ -92,7 +91,8 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
     Count-only records update count and history features before the labeled example is ready. They require
     serve.impressions, and cannot be used with statistics.mean.
     """
-    settings, has_rules = job.settings, task_of(job).selection is not None
+    settings = job.settings
+    has_rules = task_of(job).selection is not None
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:

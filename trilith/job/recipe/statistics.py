@@ -37,7 +37,8 @@ def with_statistics(
     given: RecipeInputs, features: FeatureSpec, slates: Slates | None
 ) -> tuple[FeatureSpec, Decision[StatisticsSet | None]]:
     """Add the job's statistics to its features, and return the decision too. Raises JobFileError."""
-    job, wanted = given.job, given.job.settings.statistics
+    job = given.job
+    wanted = given.job.settings.statistics
     if wanted is None:
         return features, Decision(None)
     section = StatisticsSection() if wanted == "auto" else wanted
@@ -56,9 +57,11 @@ def with_statistics(
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
     measured = _counted_outcomes(job, section.count, labels)
-    has_slates, is_reduced = slates is not None, False
+    has_slates = slates is not None
+    is_reduced = False
     if section.of is not None:
-        roles, reason = SlateRoles(tuple(section.of)), "the full set for each listed feature"
+        roles = SlateRoles(tuple(section.of))
+        reason = "the full set for each listed feature"
         counted, inputs = _statistics_for_features(
             section.of, labels, windows_s, has_slates=has_slates
         )
@@ -82,7 +85,8 @@ def with_statistics(
             counted, inputs = _statistics_for_features(names, labels, windows_s, has_slates=False)
             reason = "the full set for each ID feature"
             if why := _reduced_statistics_reason(given, len(inputs)):
-                is_reduced, reason = True, f"a few for each ID feature, because {why}"
+                is_reduced = True
+                reason = f"a few for each ID feature, because {why}"
                 inputs = tuple(_reduced_statistics(counted, labels, windows_s))
             inputs = (*inputs, *_slate_size_statistics(has_slates=has_slates))
     inputs = tuple(
@@ -120,7 +124,8 @@ def _check_names(
 
 def _reduced_statistics_reason(given: RecipeInputs, full: int) -> str | None:
     """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
-    is_new, model = given.version > LEGACY_VERSION, given.job.settings.model
+    is_new = given.version > LEGACY_VERSION
+    model = given.job.settings.model
     if (base := given.base) is not None:
         of_base = base.statistics.value
         is_full = (is_new or base.stacking.value) and of_base and not of_base.is_reduced
@@ -212,7 +217,8 @@ def _reduced_statistics(
 def _slate_statistics(
     roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int]
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
-    day, longest = windows_s[-2:][:1], windows_s[-1:]
+    day = windows_s[-2:][:1]
+    longest = windows_s[-1:]
     found: list[Statistic] = []
     for item in roles.items:
         found += _full_statistics(CounterKey((item,)), labels, windows_s, _IN_SLATES)

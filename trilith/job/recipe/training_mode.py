@@ -69,7 +69,9 @@ def decide_training_mode(
     is_local: bool,
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
-    job, settings, tables = given.job, given.job.settings, shards[0].tables
+    job = given.job
+    settings = given.job.settings
+    tables = shards[0].tables
     optimizers = [table.optimizer for table in tables if table.name in features.tables]
     has_fast_layers = recipe.fast_layers and isinstance(settings.model, DeepFmModel)
     is_wide = (
@@ -84,7 +86,8 @@ def decide_training_mode(
     growth = None if settings.train.batch_size else task_of(job).presets.growth
     if not (growth or settings.train.batch_size or task_of(job).heads()):
         if grain == _WIDE:
-            first, growth = _WIDE_EXAMPLES, _OF_WIDE
+            first = _WIDE_EXAMPLES
+            growth = _OF_WIDE
         elif settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
@@ -103,7 +106,8 @@ def decide_training_mode(
         first, growth, reason = scale_batches(usual, model, features.layout.values_per_example)
     if features.stride and not settings.train.batch_size:
         # The size counts records, and a retrieval loss leaves most of them out.
-        first, growth = first * features.stride * (1 + (features.drawn or [0])[0]), None
+        first = first * features.stride * (1 + (features.drawn or [0])[0])
+        growth = None
     if growth and growth.most_doublings:
         reason += f", which grows in long{', dense' if growth.density else ''} streams"
     size = Decision(first, reason, "train.batch_size")
@@ -135,7 +139,9 @@ def _decide_grain(
     The result "auto" leaves the choice to the deployment, because per-example updates may need one local shard.
     """
     job = given.job
-    settings, defaults, sampling = job.settings, Defaults(job), resolve_negative_sampling(job)
+    settings = job.settings
+    defaults = Defaults(job)
+    sampling = resolve_negative_sampling(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
     if defaults.supports_per_example and task_of(job).is_feed:
@@ -169,8 +175,10 @@ def _decide_grain(
 
 def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     """Return the batch size at the start of the stream, before scale_batches() adapts it."""
-    settings, defaults = job.settings, Defaults(job)
-    train, model = settings.train, settings.model
+    settings = job.settings
+    defaults = Defaults(job)
+    train = settings.train
+    model = settings.model
     if size := train.batch_size or task_of(job).presets.batch_size:
         return size
     if defaults.loss.heads:

@@ -92,7 +92,8 @@ def _values_at(
         if value is not False and value not in (None, []):
             yield path, value
     elif isinstance(value, dict | list):
-        names, is_negated = keys[0].lstrip("!").split("|"), keys[0].startswith(("!", "*"))
+        names = keys[0].lstrip("!").split("|")
+        is_negated = keys[0].startswith(("!", "*"))
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             if (key in names) != is_negated:
                 yield from _values_at(item, keys[1:], (*path, key))

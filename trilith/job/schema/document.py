@@ -370,7 +370,8 @@ class _Reader:
             )
 
     def _substitute_variable(self, match: re.Match[str], node: yaml.Node, path: KeyPath) -> str:
-        name, default = match[1], match[2]
+        name = match[1]
+        default = match[2]
         # As in a shell, the default also replaces an empty variable.
         found = self._environment.get(name) or default
         if found is None:

@@ -53,7 +53,8 @@ def _is_parent_path(outer: KeyPath, inner: KeyPath) -> bool:
 
 
 def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
-    kind, context = error["type"], error.get("ctx", {})
+    kind = error["type"]
+    context = error.get("ctx", {})
     path = _to_path(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret_name(key)), None)

@@ -48,7 +48,8 @@ class Feed(NextItem):
         if (rules := super().selection) is not None and rules.user not in (None, self.user):
             problem = f"it must equal {self._section}.user, {self.user}"
             self.job.reject(("serve", "recommend", "selection", "user"), problem)
-        join, name = self.job.settings.join, self._click.column
+        join = self.job.settings.join
+        name = self._click.column
         joined = None if join is None else join.labels.get(name)
         if joined is not None and joined.value not in ("occurred", "ignored"):
             problem = "a feed's first label is whether an action occurs; leave value out"
@@ -83,12 +84,14 @@ class Feed(NextItem):
         return replace(super().joined_label(label), is_deferred=True, given=tuple(given))
 
     def model_options(self) -> RecommenderModel:
-        options, sections = super().model_options(), self.job.settings.labels
+        options = super().model_options()
+        sections = self.job.settings.labels
         if sections is None:
             return options
         from trilith.model.recommender.further_labels import FurtherLabel
 
-        heads, labels = model_heads(self.job), []
+        heads = model_heads(self.job)
+        labels = []
         for place, (section, head) in enumerate(zip(sections[1:], heads[1:], strict=True), 1):
             with self.job.located_at("labels", place):
                 spec = LabelSpec(section.column, section.positive_if, head.loss)
@@ -145,7 +148,8 @@ class Feed(NextItem):
     def _unlogged_columns(self) -> list[str]:
         from trilith.serving.server.impressions import POSITION, RESERVED
 
-        settings, logged = self.job.settings, {*RESERVED, POSITION, SOURCE}
+        settings = self.job.settings
+        logged = {*RESERVED, POSITION, SOURCE}
         features = (f for f in settings.features if f.name not in self.unlogged_features())
         logged.update(settings.computed or (), *(f.to_feature().columns for f in features))
         logged.update(settings.join.labels if settings.join else ())
@@ -175,7 +179,8 @@ class Feed(NextItem):
 
     def omissible_columns(self) -> set[str]:
         """Return the columns that only events or only impressions have."""
-        events, settings = self.events, self.job.settings
+        events = self.events
+        settings = self.job.settings
         further = [own.column for own in (*(settings.labels or ()), settings.weight) if own]
         further += settings.train.metrics.group_by
         return {*events.label_columns, *further, *filter(None, [events.event, events.guest])}

@@ -57,7 +57,8 @@ def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
     """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
     if job.settings.labels is not None:
         return _head_labels(job)
-    section, explode = job.settings.label, job.settings.explode
+    section = job.settings.label
+    explode = job.settings.explode
     makers = ("positive_in", "positive_at", "label_after")
     if section is not None:
         return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
@@ -75,7 +76,8 @@ def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
 
 
 def _head_labels(job: LoadedJob) -> HeadLabels:
-    settings, heads = job.settings, model_heads(job)
+    settings = job.settings
+    heads = model_heads(job)
     specs = []
     for place, section in enumerate(settings.labels or ()):
         with job.located_at("labels", place):

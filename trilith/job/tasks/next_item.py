@@ -60,7 +60,9 @@ class NextItem(Task):
         return cast("RecommenderModel", self.job.settings.model)
 
     def check(self) -> None:
-        job, settings, model = self.job, self.job.settings, self._options
+        job = self.job
+        settings = self.job.settings
+        model = self._options
         if (model.event is None) != (model.weights is None):
             job.reject((self._section,), "event and weights belong together; set both, or neither")
         if model.weights is not None and max(model.weights.values()) <= 0:
@@ -74,7 +76,8 @@ class NextItem(Task):
         self._check_features()
 
     def _check_features(self) -> None:
-        job, model = self.job, self._options
+        job = self.job
+        model = self._options
         features = job.settings.features
         plain = [
             feature.name
@@ -122,7 +125,8 @@ class NextItem(Task):
 
     def _check_context(self, place: int, plain: Sequence[str]) -> None:
         """Reject a feature that is neither an ID nor an item attribute. A feed overrides this to allow context."""
-        model, name = self._options, self.job.settings.features[place].name
+        model = self._options
+        name = self.job.settings.features[place].name
         ids = ", ".join(filter(None, [model.user, model.item, model.guest]))
         self.job.reject(
             ("features", place),
@@ -176,7 +180,8 @@ class NextItem(Task):
         return False
 
     def model_options(self) -> RecommenderModel:
-        model, stages = self._options, self.job.settings.stages
+        model = self._options
+        stages = self.job.settings.stages
         if stages is not None and (stages.catalog or stages.items):
             model = replace(model, has_catalog=True)
         if self.selection is not None:

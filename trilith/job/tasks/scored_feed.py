@@ -87,7 +87,8 @@ class ScoredFeed(Feed):
     def model_factory(
         self, general: Callable[[], Model], spec: PipelineSpec
     ) -> Callable[[], Model]:
-        folder, seed = self.job.code_folder, self.job.settings.train.seed
+        folder = self.job.code_folder
+        seed = self.job.settings.train.seed
         scorer = self.job.settings.model.with_job_settings(folder, seed)
         make_core = partial(scorer.build, heads=spec.loss.heads)
         make_scorer = partial(Pipeline, make_core, spec, [*STAGES, PositionBias])

@@ -117,7 +117,8 @@ class Task:
         """
         if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
             keys.setdefault("event_time", dict(IN_ORDER))
-        explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
+        explode = keys.get("explode") or {}
+        negatives = keys.get("negatives") or {}
         is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {
             *explode
         }

@@ -167,17 +167,20 @@ class ExampleSpec:
         weights = self.label.read_weights(self.weight, rows, labels) if self.weight else None
         for name, check in self.checks.items():
             check.apply(name, rows)
-        statistics, numbers = self.features.statistics, None
+        statistics = self.features.statistics
+        numbers = None
         if statistics is not None and statistics.numbers:
             numbers = statistics.read_averaged_columns(rows)
         extracted = self.features.extract(columns, event_ts_us)
         ids = extracted.columns
         clicks = self.label.clicks(rows)
-        kinds, has_events = self.label.classify(kinds, labels, clicks), self.label.has_events
+        kinds = self.label.classify(kinds, labels, clicks)
+        has_events = self.label.has_events
         if has_events and kinds is not None:
             ids = self._mark_cleared_lists(ids, rows, is_kind(kinds, Kind.LISTING))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
-        rejections, spec = {**extracted.rejections}, self.features
+        rejections = {**extracted.rejections}
+        spec = self.features
         if rejections and spec.computed and has_events and (rule := self.unskipped_rule):
             # A record that only lists an item lacks the inputs of other features, so their computed columns may fail.
             # Reject such a record only for errors in the item's ID and attributes.
@@ -230,7 +233,8 @@ class ExampleSpec:
 
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> AssembledBatch:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
-        spec, size = self.features, columns.num_rows
+        spec = self.features
+        size = columns.num_rows
         columns, _ = spec.with_computed_columns(columns)
         rows = InputRows(columns, event_ts_us, spec.missing)
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
@@ -244,10 +248,8 @@ class ExampleSpec:
         extracted = spec.extract(columns, event_ts_us)
         ids = self._mark_cleared_lists(extracted.columns, rows, np.ones(size, np.bool_))
         for feature in (feature for feature in described.fid_features if feature.name in owners):
-            fids, problem = (
-                ids[feature.name].fids,
-                "is a placeholder, whose attributes cannot be stored",
-            )
+            fids = ids[feature.name].fids
+            problem = "is a placeholder, whose attributes cannot be stored"
             rows.reject(
                 is_anonymous(fids) & ~is_missing(fids), feature.name, feature.columns[0], problem
             )

@@ -270,11 +270,13 @@ class ExplodeSpec:
             made[first], made[LABEL] = _split_item_and_label(made[first], self.label_after)
             return
         if self.positive_in is not None:
-            name, problem = self.positive_in, f"has an item that {self._items_column!r} lacks"
+            name = self.positive_in
+            problem = f"has an item that {self._items_column!r} lacks"
             chosen = self._read_as_lists(columns, name, rejections)
             positive, strange = self._item_clicks(made[first], records, chosen)
         else:
-            name, problem = self.positive_at or "", f"is no place in {self._items_column!r}"
+            name = self.positive_at or ""
+            problem = f"is no place in {self._items_column!r}"
             chosen = self._read_as_lists(columns, name, rejections)
             positive, strange = self._clicks_by_position(sizes, chosen)
         _reject_rows(rejections, strange, name, problem)
@@ -316,14 +318,16 @@ class ExplodeSpec:
             if found.broken is not None:
                 owners = np.searchsorted(offsets, np.flatnonzero(found.broken), side="right") - 1
                 _reject_rows(rejections, np.isin(np.arange(len(column)), owners), name, NO_LIST)
-            offsets, values = found.lists.offsets[offsets], found.lists.values
+            offsets = found.lists.offsets[offsets]
+            values = found.lists.values
         if self.separator is not None and pt.is_string(values.type):
             parts = as_lists(
                 pc.call_function("utf8_split_whitespace", [trim_and_nullify_blanks(values)])
                 if self.separator == " "
                 else pc.split_pattern(values, self.separator)
             )
-            offsets, values = parts.offsets[offsets], trim_and_nullify_blanks(parts.values)
+            offsets = parts.offsets[offsets]
+            values = trim_and_nullify_blanks(parts.values)
             several = np.flatnonzero(np.diff(offsets) > 1)
             closed[several] = null_mask(take_rows(values, offsets[several + 1] - 1))
         return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
@@ -341,7 +345,8 @@ class ExplodeSpec:
         numbers = parse_numbers(chosen.values, self.missing)
         places = numbers.values - self.first_place
         chose = ~numbers.missing_mask & (places != -1)
-        owners, places = owners[chose], places[chose]
+        owners = owners[chose]
+        places = places[chose]
         exists = (places >= 0) & (places < sizes[owners]) & (places == np.floor(places))
         strange = np.zeros(len(sizes), np.bool_)
         strange[owners[~exists]] = True
@@ -356,7 +361,8 @@ class ExplodeSpec:
         owners = np.repeat(np.arange(len(chosen.lengths)), chosen.lengths)
         wanted = self._hash_values(chosen.values)
         present = wanted != MISSING_IDENTITY
-        owners, wanted = owners[present], wanted[present]
+        owners = owners[present]
+        wanted = wanted[present]
         distinct, numbers = np.unique(wanted, return_inverse=True)
         strange = np.zeros(len(chosen.lengths), np.bool_)
         marked = np.zeros(len(records), np.bool_)

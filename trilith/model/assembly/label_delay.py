@@ -49,7 +49,8 @@ class LabelDelay:
         after_delay = event_ts_us + (self.delay_us or 0)
         if self.known_at is None or not columns.num_rows:
             return after_delay, {}
-        rows, name = InputRows(columns, event_ts_us, self.missing), self.known_at.column
+        rows = InputRows(columns, event_ts_us, self.missing)
+        name = self.known_at.column
         known_us = self.known_at.extract(rows)
         if self.missing != USUAL_MISSING:  # a marker such as 0 is also a valid time
             is_missing = rows.numeric_column("label", name).missing_mask

@@ -54,12 +54,14 @@ class ServedScores:
                 to_simplest_type(columns.column(self.score_column))
             ).values.astype(np.float32)
         is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
-        names, codes = np.array([""], object), np.zeros(len(scores), np.int64)
+        names = np.array([""], object)
+        codes = np.zeros(len(scores), np.int64)
         if self.model_column in columns.schema.names:
             found = as_strings(to_simplest_type(columns.column(self.model_column)))[0]
             distinct, codes = dictionary_encode(found.fill_null(""))
             names = distinct.to_numpy(zero_copy_only=False)
-        is_own, is_unnamed = (names == self.model)[codes], (names == "")[codes]
+        is_own = (names == self.model)[codes]
+        is_unnamed = (names == "")[codes]
         # A client may log no model name. If its scores are on another scale, they are not this model's.
         if (is_valid | np.isnan(scores))[is_unnamed].all():
             is_own |= is_unnamed

@@ -57,7 +57,8 @@ class Encoder:
     """
 
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
-        size, roles = options.context_size, options.roles
+        size = options.context_size
+        roles = options.roles
         self._fourier_start = 1 + int(size * _LINEAR_SHARE)
         sizes = [1, self._fourier_start - 1, size - self._fourier_start]
         self.edges: I64 = np.cumsum([0, *sizes])
@@ -135,7 +136,8 @@ def _random_directions(
     layout: FeatureLayout, options: BanditSettings, names: Sequence[str], size: int
 ) -> F32:
     """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
-    found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf
+    found = np.zeros((layout.dense_width, size), np.float32)
+    normal = NormalDist().inv_cdf
     for name in names:
         for at, row in enumerate(found[layout.dense_slices[name]]):
             row[:] = [

@@ -77,7 +77,8 @@ class BayesianRegression:
     row_width = leading_zeros = 2
 
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
-        roles, self._options = options.roles, options
+        roles = options.roles
+        self._options = options
         self._encoder = Encoder(layout, options)
         self._ids = [
             field for field in layout.fields if roles[field.name] not in ("head", "history")
@@ -141,16 +142,17 @@ class BayesianRegression:
     def backward(self, dlogits: F32) -> Gradients:
         """Return the batch's evidence. `dlogits` only selects the examples: those with a zero are left out."""
         inputs, (found, slots) = self._pending.take()
-        batch, options, dense = inputs.batch, self._options, inputs.dense
+        batch = inputs.batch
+        options = self._options
+        dense = inputs.dense
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         importance = (dlogits != 0).astype(np.float32)
         if batch.weights is not None:
             importance *= batch.weights
-        heads, sums = np.concatenate(_head_rows(inputs)), found.sums.copy()
-        added, slopes = (
-            np.zeros_like(heads),
-            np.zeros((len(self._own_mask) + self._head_variances.size, 2)),
-        )
+        heads = np.concatenate(_head_rows(inputs))
+        sums = found.sums.copy()
+        added = np.zeros_like(heads)
+        slopes = np.zeros((len(self._own_mask) + self._head_variances.size, 2))
         train_examples(
             *found._replace(sums=sums, solved=found.solved[slots]),
             np.array(batch.labels),
@@ -164,7 +166,8 @@ class BayesianRegression:
         slopes[: len(self._own_mask), 1] += slopes[: len(self._own_mask), 0] ** 2
         of_weights = _evidence_gradients(found.sums, sums - found.sums, 1, options.memory)
         of_heads = _evidence_gradients(heads, added, options.context_size, options.memory)
-        numbers, shared = len(dense[WEIGHTS]), len(dense[SHARED_HEADS])
+        numbers = len(dense[WEIGHTS])
+        shared = len(dense[SHARED_HEADS])
         rows = {self._table: of_weights[:-numbers], HEADS: of_heads[:-shared]}
         lowest = _LOWEST_WITH_FAKES if options.has_fake_negatives else _LOWEST
         return Gradients(
@@ -183,7 +186,9 @@ class BayesianRegression:
 
     def _kernel_arguments(self, inputs: Inputs) -> tuple[_KernelArguments, I64]:
         """Return the kernels' arguments, and the index of each of the batch's heads in the cache."""
-        batch, dense, n = inputs.batch, inputs.dense, inputs.batch.size
+        batch = inputs.batch
+        dense = inputs.dense
+        n = inputs.batch.size
         numbers = np.minimum(np.maximum(batch.dense, -_LARGEST_INPUT), _LARGEST_INPUT)
         values = np.ones((n, len(self._names)), np.float32)
         values[:, 1:] = numbers[:, self._numeric]

@@ -35,7 +35,8 @@ class SolvedHeadCache:
 
         keys: A distinct key for each head. parts: Their rows, in consecutive arrays. priors: float32[u, size].
         """
-        known, most = self._slots, max(_MOST_FLOATS // self._size**2, len(keys))
+        known = self._slots
+        most = max(_MOST_FLOATS // self._size**2, len(keys))
         slots = np.array([known.setdefault(key, len(known)) for key in keys], np.int64)
         if len(known) > most:
             known.clear()

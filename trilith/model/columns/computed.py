@@ -215,10 +215,8 @@ def import_function(path: str, folder: Path) -> Callable[..., Any]:
 def conflicting_source_path(path: str, folder: Path) -> Path | None:
     """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
     module = path.partition(":")[0]
-    own, known = (
-        folder / f"{module.replace('.', '/')}.py",
-        getattr(sys.modules.get(module), "__file__", None),
-    )
+    own = folder / f"{module.replace('.', '/')}.py"
+    known = getattr(sys.modules.get(module), "__file__", None)
     if known is None or not own.is_file() or not Path(known).is_file():
         return None
     return None if own.read_bytes() == Path(known).read_bytes() else Path(known)

@@ -135,7 +135,8 @@ def _parse_special_words(
         failed = failed & ~found
     rows = np.flatnonzero(failed)
     written = parse_formatted_numbers(take_rows(column, rows))
-    values, failed = values.copy(), failed.copy()
+    values = values.copy()
+    failed = failed.copy()
     values[rows], failed[rows] = written, np.isnan(written)
     return NumericColumn(values, failed if undecodable is None else failed | undecodable)
 

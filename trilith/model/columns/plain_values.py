@@ -43,7 +43,8 @@ def column_to_strings(column: Column) -> list[Any]:
 def string_lists(column: Column) -> list[list[Any]]:
     """Return a list of strings for each row, which is empty for a null row."""
     lists = as_lists(column)
-    values, ends = column_to_strings(lists.values), lists.offsets.tolist()
+    values = column_to_strings(lists.values)
+    ends = lists.offsets.tolist()
     return [values[begin:end] for begin, end in pairwise(ends)]
 
 

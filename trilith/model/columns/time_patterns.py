@@ -133,7 +133,9 @@ class TimePattern:
             return to_int64_filled(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
 
         date, is_day = self._days_since_epoch(field_values, fields)
-        hours, minutes, seconds = field_values("H"), field_values("M"), field_values("S")
+        hours = field_values("H")
+        minutes = field_values("M")
+        seconds = field_values("S")
         good &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
         if "I" in fields:
             of_half = field_values("I")
@@ -232,7 +234,8 @@ def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     rows = to_int64_filled(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
     for number, name in enumerate(encoded.dictionary.to_pylist()):
-        mine, tz = rows == number, find_zone(name, zone)
+        mine = rows == number
+        tz = find_zone(name, zone)
         times[mine] = UNKNOWN_ZONE if tz is None else tz.to_utc_us(local_us[mine])
     return times
 

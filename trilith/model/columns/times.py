@@ -182,7 +182,8 @@ def _integers_to_us(words: I64, unit: str | tuple[int, int], zone: Zone | None =
 def _auto_unit_to_us(words: I64, zone: Zone | None) -> I64:
     if not len(words):
         return words
-    low, high = int(words.min()), int(words.max())
+    low = int(words.min())
+    high = int(words.max())
     if low > _LAST_DAY and high < _AUTO[0][1]:
         return _integers_to_us(words, "s")
     times = np.full(len(words), NO_TIME, np.int64)
@@ -207,10 +208,13 @@ def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
     rows = np.flatnonzero((days >= _FIRST_DAY) & (days <= _LAST_DAY))
     if not len(rows):
         return times
-    day, clock = days[rows], np.where(long[rows], words[rows] % _SECONDS_OF_DAY, 0)
+    day = days[rows]
+    clock = np.where(long[rows], words[rows] % _SECONDS_OF_DAY, 0)
     month = ((day // 10_000 - 1970) * 12 + day // 100 % 100 - 1).astype("M8[M]")
     date = month.astype("M8[D]") + (day % 100 - 1)
-    hours, minutes, seconds = clock // 10_000, clock // 100 % 100, clock % 100
+    hours = clock // 10_000
+    minutes = clock // 100 % 100
+    seconds = clock % 100
     valid = (day // 100 % 100 - 1 < 12) & (date.astype("M8[M]") == month)
     valid &= (day // 100 % 100 > 0) & (hours < 24) & (minutes < 60) & (seconds < 60)
     of_day = (hours * 60 + minutes) * 60 + seconds
@@ -254,7 +258,8 @@ def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
                 if column.null_count
                 else times
             )
-        rows, decimals = np.flatnonzero(other), np.empty(len(column))
+        rows = np.flatnonzero(other)
+        decimals = np.empty(len(column))
         if not (column.null_count or parse_decimals(*text_buffers(column), decimals, other)):
             times[rows] = _parse_float_times(pa.array(decimals[rows]), unit, zone)
             return times

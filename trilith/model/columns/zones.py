@@ -65,7 +65,9 @@ def load_zone(name: str) -> Zone:
     except (OSError, ValueError, LookupError) as error:
         raise ValueError(_unknown_zone_message(name)) from error
     ahead_s, abbreviation = _offset_and_name(zone, 0)
-    changes, offsets, names = list[int](), [ahead_s], {abbreviation: ahead_s}
+    changes = list[int]()
+    offsets = [ahead_s]
+    names = {abbreviation: ahead_s}
     for time_s in range(_STEP_S, _LAST_S, _STEP_S):
         ahead_s, abbreviation = _offset_and_name(zone, time_s)
         if ahead_s != offsets[-1]:

@@ -86,7 +86,8 @@ def read_recipe(folder: Path) -> Recipe:
     pooling = _read_config(folder / "1_Pooling/config.json")
     steps: list[Callable[[F32], F32]] = []
     for module in _read_config(folder / "modules.json"):
-        kind, path = module["type"].rpartition(".")[2], folder / module["path"]
+        kind = module["type"].rpartition(".")[2]
+        path = folder / module["path"]
         if kind == "Pooling":
             pooling = json.loads((path / "config.json").read_bytes())
         elif kind == "Dense":

@@ -37,7 +37,8 @@ class TextEncoder:
     """A thread-safe text encoder that caches its embeddings. `size` is the embedding dimension."""
 
     def __init__(self, spec: EncoderSpec, files: EncoderFiles) -> None:
-        self._spec, self._recipe = spec, files.recipe
+        self._spec = spec
+        self._recipe = files.recipe
         self._max_characters = _CHARACTERS_PER_TOKEN * files.recipe.max_tokens
         config = json.loads((files.path / TOKENIZER).read_bytes())
         if not spec.is_legacy:  # the file has the settings of its last use, not the model's limit

@@ -63,7 +63,8 @@ class AttributeLists(AttributeEnricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
-        size, updates = examples.batch.size, np.zeros_like(rows)
+        size = examples.batch.size
+        updates = np.zeros_like(rows)
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
             stored = read_stored_lists(rows, slot_prefix(feature.name, feature.slot))
@@ -71,7 +72,8 @@ class AttributeLists(AttributeEnricher):
             if is_plain_read and not len(column.fids) and places.min(initial=0) >= 0:
                 examples.columns[feature.name] = stored.take(places)
                 continue
-            has_values, column = column.lengths > 0, column.filter_ids(~is_missing(column.fids))
+            has_values = column.lengths > 0
+            column = column.filter_ids(~is_missing(column.fids))
             has_values |= examples.batch.cleared_mask(feature.name)
             source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
             _write_lists(updates, new, column.take(written, feature.max_values))
@@ -110,7 +112,8 @@ def read_stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
 
 def _write_lists(rows: F32, changed: I64, column: FidColumn) -> None:
     """Store the IDs of example i in the row changed[i]."""
-    words, values = rows.view(np.uint32), fids_to_values(column.fids)
+    words = rows.view(np.uint32)
+    values = fids_to_values(column.fids)
     at, low = _value_positions(column.lengths)
     words[changed, _COUNT] = column.lengths
     words[changed[at], low + 1], words[changed[at], low] = np.divmod(values, 1 << _HALF_BITS)

@@ -109,8 +109,10 @@ class Attributes(AttributeEnricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
-        columns, dense = examples.columns, examples.writable_dense()
-        updates, exact = np.zeros_like(rows), examples.batch.exact
+        columns = examples.columns
+        dense = examples.writable_dense()
+        updates = np.zeros_like(rows)
+        exact = examples.batch.exact
         parts = iter(keys.places[len(self.features) :])
         for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
             given = examples.mask_to_store(~np.isnan(values))
@@ -121,10 +123,12 @@ class Attributes(AttributeEnricher):
         for feature, places, latest in zip(self.features, keys.places, stored, strict=False):
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids
-                lacks, bits = is_missing(values), values & np.uint64(IDENTITY_MASK)
+                lacks = is_missing(values)
+                bits = values & np.uint64(IDENTITY_MASK)
             else:
                 numbers = dense[:, self.numbers.index(feature.name)]
-                lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
+                lacks = np.isnan(numbers)
+                bits = numbers.copy().view(np.uint32).astype(np.uint64)
             if examples.batch.cleared is not None:  # the missing value is then stored
                 lacks &= ~examples.batch.cleared_mask(feature.name)
             if examples.ticks is not None:  # in training, earlier slates of the batch count too
@@ -173,7 +177,8 @@ class Attributes(AttributeEnricher):
         }
 
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
-        columns, dense = dict(batch.columns), batch.dense.copy()
+        columns = dict(batch.columns)
+        dense = batch.dense.copy()
         for feature in self.features:
             column = rows.optional_column(feature.name, served_column_name(feature))
             served = np.empty(0) if column is None else parse_numbers(column).values

@@ -72,7 +72,8 @@ class Availability:
             return ~np.isnan(numbers), numbers <= 0
         values = fids_to_values(feature.extract(rows.isolated_view(), {}).fids)
         unavailable, available = self._identities
-        has_value, is_unavailable = values != MISSING_IDENTITY, np.isin(values, unavailable)
+        has_value = values != MISSING_IDENTITY
+        is_unavailable = np.isin(values, unavailable)
         words = values[
             has_value & ~is_unavailable & (values >= 1 << 32)
         ]  # an integer is its own ID
@@ -95,7 +96,8 @@ def _spellings(words: Iterable[str]) -> list[str]:
     """Return words in each usual capitalization, because attributes are stored as hashes."""
     spellings = set()
     for word in words:
-        title, joined = word.title(), word.title().replace(" ", "")
+        title = word.title()
+        joined = word.title().replace(" ", "")
         spellings |= {word, word.upper(), word.capitalize(), title, joined, word[0] + joined[1:]}
         spellings.add(title.replace(" Of ", " of ").replace(" In ", " in "))
         spellings |= {f"{scheme}://schema.org/{joined}" for scheme in ("http", "https")}

@@ -36,10 +36,13 @@ class FieldIds(NamedTuple):
     def columns(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
         """Return some fields' IDs by name. A shared field has a single example, unless `repeat` is set."""
         layout, size, order, shared, entries = self
-        fids, offsets, columns = entries.fids, entries.offsets, {}
+        fids = entries.fids
+        offsets = entries.offsets
+        columns = {}
         positions = dict(zip(order.tolist(), range(len(order)), strict=True))
         for number in fields:
-            field, at = layout.fields[number], positions[number]
+            field = layout.fields[number]
+            at = positions[number]
             begin, count = (at, 1) if at < shared else (shared + (at - shared) * size, size)
             if field.pooling:
                 column = entries.slice(slice(begin, begin + count))
@@ -137,7 +140,8 @@ class Candidates(NamedTuple):
         begin = at if at < self.shared else self.shared + (at - self.shared) * self.size
         places = self.places
         if self.lists is not None:
-            places, begin = self.lists.places, self.lists.offsets[begin]
+            places = self.lists.places
+            begin = self.lists.offsets[begin]
         return self.fids[places[begin : begin + (1 if at < self.shared else self.size)]]
 
     def row_indices(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
@@ -150,18 +154,21 @@ class Candidates(NamedTuple):
 
     def place_matrix(self) -> I64:
         """Return the index into `rows` of each field and candidate, int64[fields, n]."""
-        places, shared = np.empty((len(self.order), self.size), np.int64), self.shared
+        places = np.empty((len(self.order), self.size), np.int64)
+        shared = self.shared
         places[self.order[:shared]] = self.places[:shared, None]
         places[self.order[shared:]] = self.places[shared:].reshape(-1, self.size)
         return places
 
     def pooled(self, offsets: I64, poolings: I64, weights: F32 | None = None) -> Candidates:
         """Return the candidates with one temporary row for each list of `places`; see Lists."""
-        places, given = self.places, as_kernel_input(self.rows)
+        places = self.places
+        given = as_kernel_input(self.rows)
         factors = None if weights is None else self._id_factors(offsets, weights)
         lists = Lists(places, offsets, given, poolings, weights, factors)
         if factors is not None:  # weighted IDs refer to scaled copies of their rows
-            scaled, places = np.flatnonzero(factors != 1), places.copy()
+            scaled = np.flatnonzero(factors != 1)
+            places = places.copy()
             copies = given.take(places[scaled], axis=0) * factors[scaled, None]
             places[scaled] = np.arange(len(given), len(given) + len(scaled))
             given = np.concatenate([given, copies])
@@ -172,9 +179,11 @@ class Candidates(NamedTuple):
 
     def _id_factors(self, offsets: I64, weights: F32) -> F32:
         entries = FidColumn(self.places.view(np.uint64), offsets, weights)
-        factors, end = np.ones(len(weights), np.float32), 0
+        factors = np.ones(len(weights), np.float32)
+        end = 0
         for at, number in enumerate(self.order.tolist()):
-            begin, end = end, end + (1 if at < self.shared else self.size)
+            begin = end
+            end = end + (1 if at < self.shared else self.size)
             if (field := self.layout.fields[number]).weighted:
                 column = entries.slice(slice(begin, end))
                 factors[offsets[begin] : offsets[end]] = field.id_factors(column)
@@ -188,8 +197,13 @@ class Candidates(NamedTuple):
 
         pooled: Give each list as its one pooled row. The inputs may then have no valid feature IDs.
         """
-        layout, n, lists, whole = self.layout, self.size, self.lists, self.place_matrix()
-        entries, fids, rows = FidColumn(whole.reshape(-1).view(np.uint64)), self.fids, self.rows
+        layout = self.layout
+        n = self.size
+        lists = self.lists
+        whole = self.place_matrix()
+        entries = FidColumn(whole.reshape(-1).view(np.uint64))
+        fids = self.fids
+        rows = self.rows
         if lists is not None and pooled:
             fids = np.zeros(len(rows), np.uint64)
         elif lists is not None:
@@ -200,7 +214,8 @@ class Candidates(NamedTuple):
         if entries.offsets is not None:
             singles = np.flatnonzero([not field.pooling for field in layout.fields])
             indices.starts[singles], indices.lines[singles] = entries.offsets[singles * n], 0
-        places, table = entries.fids.view(np.int64), layout.fields[0].table
+        places = entries.fids.view(np.int64)
+        table = layout.fields[0].table
         counts = np.bincount(places, minlength=len(fids)).astype(np.uint32)
         lookup = Lookup(fids, counts, PackedIndices(indices), places)
         columns = indices.with_fids(fids[places])

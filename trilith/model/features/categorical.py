@@ -181,7 +181,8 @@ class MultiValued(ValueFeature):
             if parts is not None:
                 if parts.broken is not None:
                     self._reject_rows(rows, name, offsets, parts.broken, NO_LIST)
-                offsets, values = parts.lists.offsets[offsets], parts.lists.values
+                offsets = parts.lists.offsets[offsets]
+                values = parts.lists.values
         return values, offsets
 
     def _read_weights(self, rows: InputRows, offsets: I64, needed: Bool) -> F32 | None:
@@ -207,7 +208,8 @@ class MultiValued(ValueFeature):
         A row of another length is filled with the missing value `gap`, and is rejected if it had other values.
         """
         fits = np.diff(own) == np.diff(like)
-        is_kept, aligned = fits.repeat(np.diff(own)), np.full(like[-1], gap)
+        is_kept = fits.repeat(np.diff(own))
+        aligned = np.full(like[-1], gap)
         problem = "must have as many values as the list that it describes"
         self._reject_rows(rows, name, own, ~is_kept & (values != gap), problem)
         aligned[fits.repeat(np.diff(like))] = values[is_kept]
@@ -264,11 +266,14 @@ class IdSequence(MultiValued):
     def resolve(self, others: Mapping[str, Feature]) -> Self:
         if self.pooling == "attention" and (self.weights or not self.of):
             raise FeatureError(self.name, "attention needs `of` and no weights; use mean or sqrtn")
-        slot, table, changes = self.slot, self.table, {}
+        slot = self.slot
+        table = self.table
+        changes = {}
         if self.of:
             if not isinstance(item := others.get(self.of), Categorical):
                 raise FeatureError(self.name, f"of is {self.of!r}; name a categorical feature")
-            slot, table = item.slot, item.table
+            slot = item.slot
+            table = item.table
         if self.aligned_with:
             other = others.get(self.aligned_with)
             if not isinstance(other, IdSequence) or other.aligned_with:
@@ -281,11 +286,14 @@ class IdSequence(MultiValued):
         """Return each example's latest entries, latest first. Missing values count toward `last`."""
         del done
         fids, _, offsets = self._extract_values(rows)
-        leading, gap = fids, missing_fid(slot_prefix(self.name, self.slot))
+        leading = fids
+        gap = missing_fid(slot_prefix(self.name, self.slot))
         if self.leader:
             leading, _, like = self.leader._extract_values(rows)  # noqa: SLF001  # of the base class
-            fids, offsets = self._align(rows, self.column, fids, offsets, like, gap), like
-        is_entry, lengths = np.ones(len(fids), np.bool_), np.diff(offsets)
+            fids = self._align(rows, self.column, fids, offsets, like, gap)
+            offsets = like
+        is_entry = np.ones(len(fids), np.bool_)
+        lengths = np.diff(offsets)
         # A single missing value, such as an empty string, stands for an empty list.
         singles = offsets[:-1][lengths == 1]
         is_entry[singles] = leading[singles] != gap
@@ -293,10 +301,12 @@ class IdSequence(MultiValued):
             [identity] = text_identities([str(self.padding)], rows.missing)
             is_entry &= leading != slot_prefix(self.name, self.slot) | np.uint64(identity)
         weights = self._read_weights(rows, offsets, is_entry & (fids != gap))
-        column, order = FidColumn(fids, offsets, weights), np.arange(rows.size)
+        column = FidColumn(fids, offsets, weights)
+        order = np.arange(rows.size)
         if self.oldest_first:  # reverse the whole column, and then restore the order of its rows
             column = column.select_ids(slice(None, None, -1), offsets[-1] - offsets[::-1])
-            is_entry, order = is_entry[::-1], order[::-1]
+            is_entry = is_entry[::-1]
+            order = order[::-1]
         column = column.filter_ids(is_entry)
         if self.oldest_first or lengths.max(initial=0) > self.last:
             column = column.take(order, self.last)

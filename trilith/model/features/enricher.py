@@ -101,7 +101,8 @@ class Examples:
     @classmethod
     def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
         """Wrap a training batch that is in stream order. `groups` identifies the slate of each example."""
-        slates, ticks = np.empty(batch.size + 1, np.int64), np.empty(batch.size, np.int64)
+        slates = np.empty(batch.size + 1, np.int64)
+        ticks = np.empty(batch.size, np.int64)
         # Use one kernel call, because a series of NumPy calls would release the GIL and wait for it after each one.
         count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
         return cls(batch, slates=slates[:count], ticks=ticks, **options)

@@ -37,11 +37,15 @@ def latest_list_values(
 
     Also appends `entries` to both `rows` and `updates`. `places` has each example's index in `rows`, or -1.
     """
-    batch, slates, ticks = examples.batch, examples.slates, examples.ticks
+    batch = examples.batch
+    slates = examples.slates
+    ticks = examples.ticks
     if slates is None or ticks is None:
         # Serving reads the batch as one slate, so that no candidate's values reach another.
-        slates, ticks = np.array([0, batch.size]), np.ones(batch.size, np.int64)
-    out, offsets = np.empty(batch.size * most, np.uint64), np.empty(batch.size + 1, np.int64)
+        slates = np.array([0, batch.size])
+        ticks = np.ones(batch.size, np.int64)
+    out = np.empty(batch.size * most, np.uint64)
+    offsets = np.empty(batch.size + 1, np.int64)
     times = slates, ticks, event_sort_keys(batch.event_ts_us, batch.ranks)
     words = as_uint32(rows), as_uint32(updates)
     look_up_and_record(places, *times, *entries, *words, rows.shape[1], most, out, offsets)

@@ -57,7 +57,8 @@ def pack_exact_numbers(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
     checksum of the other two values.
     """
     bits = numbers.real.copy().view(np.uint64)
-    high, remainders = bits >> np.uint64(16), (numbers.imag + _OFFSET).astype(np.uint64)
+    high = bits >> np.uint64(16)
+    remainders = (numbers.imag + _OFFSET).astype(np.uint64)
     low = (bits & np.uint64(0xFFFF)) << np.uint64(32) | remainders << np.uint64(20)
     return high, low | _checksum(high, inputs)
 

@@ -48,8 +48,10 @@ class Flattener:
         flat = self._interleave(batch.packed_columns(self._names))
         if self._weighted and flat.values is not None and flat.field_offsets is not None:
             for field in self._weighted:
-                column, at = batch.columns[field.name], self._names.index(field.name)
-                begins, lengths = flat.field_offsets[at : -1 : len(self._names)], column.lengths
+                column = batch.columns[field.name]
+                at = self._names.index(field.name)
+                begins = flat.field_offsets[at : -1 : len(self._names)]
+                lengths = column.lengths
                 shifts = (begins + lengths - lengths.cumsum()).repeat(lengths)
                 flat.values[shifts + np.arange(len(shifts))] *= field.id_factors(column)
         return flat
@@ -59,12 +61,14 @@ class Flattener:
         return self._interleave(lookup.packed_inverse(batch, self._names)).fids.view(np.int64)
 
     def _interleave(self, columns: PackedColumns) -> Flat:
-        size, fields = columns.size, len(columns)
+        size = columns.size
+        fields = len(columns)
         if not (self._has_lists or np.count_nonzero(columns.lines)):
             fids = np.empty(size * fields, np.uint64)
             interleave(*columns.arrays, self._poolings, fids, _NO_OFFSETS, _NO_VALUES)
             return Flat(fids, np.arange(size + 1) * fields, field_offsets=None, values=None)
         fids = np.empty(columns.id_counts()[self._poolings != ATTENTION].sum(), np.uint64)
-        begins, values = np.empty(size * fields + 1, np.int64), np.empty(len(fids), np.float32)
+        begins = np.empty(size * fields + 1, np.int64)
+        values = np.empty(len(fids), np.float32)
         interleave(*columns.arrays, self._poolings, fids, begins, values)
         return Flat(fids, begins[::fields].copy(), begins, values)

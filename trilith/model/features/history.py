@@ -148,7 +148,9 @@ class Histories(Enricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
-        size, labels, updates = examples.batch.size, examples.batch.labels, np.zeros_like(rows)
+        size = examples.batch.size
+        labels = examples.batch.labels
+        updates = np.zeros_like(rows)
         acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
         for feature, places in zip(self.features, keys.places, strict=True):
             items = examples.columns[feature.of].fids

@@ -50,7 +50,8 @@ class FidField:
 
     def id_factors(self, column: FidColumn) -> F32:
         """Return a factor for each ID's embedding, with which unweighted pooling gives the weighted result."""
-        weights, lengths = np.asarray(column.weights, np.float64), column.lengths
+        weights = np.asarray(column.weights, np.float64)
+        lengths = column.lengths
         if power := _LENGTH_POWERS.get(self.pooling):
             owners = np.arange(len(lengths)).repeat(lengths)
             sums = np.bincount(owners, np.abs(weights) ** (1 / power), len(lengths))
@@ -146,7 +147,8 @@ class FeatureLayout:
 
     @cached_property
     def _tables_by_slot(self) -> tuple[list[str], I64]:
-        tables, slots = [*self.tables], [member.slot for member in self.fields]
+        tables = [*self.tables]
+        slots = [member.slot for member in self.fields]
         by_slot = np.zeros(max(slots) + 1, np.int64)
         by_slot[slots] = [tables.index(member.table) for member in self.fields]
         return tables, by_slot

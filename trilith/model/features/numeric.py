@@ -257,7 +257,8 @@ class Numeric(DenseFeature):
             first_place = np.floor(np.log10(np.abs(near)))
             for digits in range(_FLOAT32_DIGITS, -1, -1):
                 places = digits - 1 - first_place
-                up, down = 10.0 ** np.maximum(places, 0), 10.0 ** np.maximum(-places, 0)
+                up = 10.0 ** np.maximum(places, 0)
+                down = 10.0 ** np.maximum(-places, 0)
                 short = np.round(near * up / down) * down / up
                 found = np.where(self.to_model_input(short) == inputs, short, found)
         return found

@@ -173,7 +173,8 @@ class PairCounts(CountingEnricher):
         for row, bucket in zip(edges, buckets, strict=True):
             row[: len(bucket.edges)] = bucket.edges
         rules = [(bucket.column, bucket.salt, bucket.ignored_bits) for bucket in buckets]
-        codes, keys = [*buckets, *ids, None], [(), *self.counted]
+        codes = [*buckets, *ids, None]
+        keys = [(), *self.counted]
         return KeyRules(
             [member.name for member in ids],
             np.array(rules, np.int64).reshape(-1, 3),
@@ -198,24 +199,21 @@ class PairCounts(CountingEnricher):
         return Keys(fids, places.reshape(arguments[-1].shape).T)
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:  # noqa: ARG002
-        batch, out, is_training = (
-            examples.batch,
-            examples.writable_dense(),
-            examples.ticks is not None,
-        )
+        batch = examples.batch
+        out = examples.writable_dense()
+        is_training = examples.ticks is not None
         if examples.is_scratch:
             self.dense_input_slice(out).fill(np.nan)
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
-        amounts, added = (
-            self._increments(examples) if is_training else rows[:0],
-            np.zeros_like(rows),
-        )
+        amounts = self._increments(examples) if is_training else rows[:0]
+        added = np.zeros_like(rows)
         read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first, self.prior)
         return Enriched(keys.fids, rows, added) if is_training else None
 
     def _increments(self, examples: Examples) -> F32:
         """Return each example as a row. An impression counts as a negative until its action arrives."""
-        batch, views = examples.batch, True if examples.views is None else examples.views[:, None]
+        batch = examples.batch
+        views = True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
         weights = 1 if batch.weights is None else batch.weights[:, None]
         if self.shares is not None:

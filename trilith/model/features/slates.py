@@ -86,9 +86,11 @@ def slate_starts(keys: U64, places: I64) -> I64:
         return places
     # Most slates are runs of adjacent rows, so only the runs are sorted.
     breaks = np.flatnonzero((keys[1:] != keys[:-1]) | (np.diff(places) >= SLATE_REACH)) + 1
-    begins, ends = np.append(0, breaks), np.append(breaks, len(keys))
+    begins = np.append(0, breaks)
+    ends = np.append(breaks, len(keys))
     order = np.argsort(keys[begins], kind="stable")
-    first, last = begins[order], ends[order] - 1
+    first = begins[order]
+    last = ends[order] - 1
     is_new = np.ones(len(order), np.bool_)
     is_new[1:] = (keys[first[1:]] != keys[first[:-1]]) | (
         places[first[1:]] - places[last[:-1]] >= SLATE_REACH

@@ -381,7 +381,8 @@ class FeatureSpec:
         budget: _IdBudget,
     ) -> PackedColumns:
         """Return the IDs of all features: those in `grouped`, and the others extracted one at a time."""
-        size, parts = per_row.size, []
+        size = per_row.size
+        parts = []
         for part in grouped.ids:
             budget.count_columns(part)
             parts.append(part if part.size == size else part.take(np.zeros(size, np.int64)))

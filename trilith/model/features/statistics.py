@@ -207,10 +207,8 @@ class Statistics(CountingEnricher):
         self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
     ) -> F32:
         """Return an array whose last columns are the statistics. In training, also update the counts."""
-        n, measures = (
-            examples.batch.size,
-            self._counter_read_array if examples.needs_inputs else _NO_MEASURES,
-        )
+        n = examples.batch.size
+        measures = self._counter_read_array if examples.needs_inputs else _NO_MEASURES
         # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
         measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
         ordered = np.empty(n, np.float32)
@@ -243,7 +241,9 @@ class Statistics(CountingEnricher):
         return next((counter for counter in self.counted if counter.after), None)
 
     def _counter_inputs(self, examples: Examples) -> _Seen:
-        batch, n, after = examples.batch, examples.batch.size, self._last_action_key
+        batch = examples.batch
+        n = examples.batch.size
+        after = self._last_action_key
         slates = np.array([0, n]) if examples.slates is None else examples.slates
         happened = np.zeros((1 + len(self.labels), n), np.uint8)
         orders, items = np.zeros((2, n), np.int64)
@@ -271,7 +271,8 @@ class Statistics(CountingEnricher):
     ) -> tuple[Keys, U64]:
         """Add keys for (user's last acted-on item, shown item) pairs. Return all keys and the new keys."""
         (user, item), n = after.of, examples.batch.size
-        last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
+        last = np.empty(n, np.int64)
+        (shown, pairs) = np.empty((2, n), np.uint64)
         shown[:] = examples.columns[item].fids
         users = keys.places[1 + self._unconditioned_keys.index(CounterKey((user,)))]
         events = seen.slates, seen.ticks, seen.orders, seen.happened[1], seen.items

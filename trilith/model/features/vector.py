@@ -138,7 +138,8 @@ def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListC
     if is_list(given.type) and is_list(given.type.value_type):
         # An encoder returns a batch of one vector. A larger batch becomes [null], which is rejected.
         batches = as_lists(given)
-        counts, first = np.diff(batches.offsets), batches.offsets[:-1]
+        counts = np.diff(batches.offsets)
+        first = batches.offsets[:-1]
         vectors = as_lists(take_rows(batches.values, np.where(counts == 1, first, -1)))
         lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
         places = np.full(lengths.sum(), -1)
@@ -161,7 +162,8 @@ def _spark_vector_to_list(vector: Mapping[str, Any] | None, size: int) -> Any:
     """Return a Spark ML vector as a dense list, or [NaN] if a sparse vector has an invalid size or indices."""
     if vector is None or vector["indices"] is None:
         return vector and vector["values"]
-    indices, values = vector["indices"], vector["values"] or []
+    indices = vector["indices"]
+    values = vector["values"] or []
     known = dict(zip(indices, values, strict=False))
     fits = vector["size"] == size and len(known) == len(indices) == len(values)
     if not fits or not all(at in range(size) for at in known):
@@ -256,7 +258,8 @@ class EncodedText(_VectorFeature):
             found.load()  # a store must not record an encoder that does not work
             return found
         is_legacy = stored.get("pooling") != "declared"
-        commit, checksum = stored.get("commit"), stored.get("checksum")
+        commit = stored.get("commit")
+        checksum = stored.get("checksum")
         # The store comparison reports a different encoder. A plan that was never pinned has no checksum.
         if stored.get("encoder") != self.encoder or not (is_legacy or checksum):
             return self
@@ -374,7 +377,8 @@ class StoredVectors(AttributeEnricher):
             self.features, self._vector_views(examples.writable_dense()), keys.places, strict=True
         ):
             vectors[examples.batch.cleared_mask(feature.name)] = 0
-            lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
+            lacks = np.isnan(vectors[:, 0])
+            values = slice(1, 1 + vectors.shape[1])
             source, new, written = locate_latest_values(examples, own, ~lacks, rows, updates)
             vectors[lacks & (source < 0)] = 0
             vectors[lacks & (source == 0)] = rows[own[lacks & (source == 0)], values]

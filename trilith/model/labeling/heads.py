@@ -52,7 +52,9 @@ class HeadsLoss(Loss):
         self._heads = tuple(heads)
         self.heads = tuple(head.name for head in heads)
         first = heads[0].loss
-        self.kind, self.name, self.of_numbers = first.kind, first.name, first.of_numbers
+        self.kind = first.kind
+        self.name = first.name
+        self.of_numbers = first.of_numbers
         # The name encodes the heads, so a checkpoint only resumes with the same heads.
         self.variable = "labels." + ",".join(
             ":".join([head.name, head.loss.name, *(heads[at].name for at in head.conditions)])

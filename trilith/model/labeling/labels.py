@@ -133,7 +133,8 @@ class LabelSpec(Target):
 
     def _numeric_labels(self, rows: InputRows) -> F32:
         numbers = rows.numeric_column(_FEATURE, self.column)
-        values, largest = numbers.values, self.loss.largest_label
+        values = numbers.values
+        largest = self.loss.largest_label
         good = np.abs(values) <= largest
         if self.loss.is_of_amounts:
             good &= values >= 0
@@ -148,7 +149,8 @@ class LabelSpec(Target):
         return values.astype(np.float32)
 
     def _labels_by_encoding(self, rows: InputRows) -> F32:
-        column, encoding = self.column, rows.encodings.get(self.column, USUAL_ENCODING)
+        column = self.column
+        encoding = rows.encodings.get(self.column, USUAL_ENCODING)
         negative, positive = _class_masks(rows, column, encoding)
         if (bad := ~(negative | positive)).any():
             numbers = rows.numeric_column(_FEATURE, column)
@@ -201,7 +203,8 @@ def _parse_rule(text: str) -> _Rule:
     match = _RULE.fullmatch(text)
     if match is None:
         raise _invalid_rule_error(text)
-    sign, rest = " ".join(match[1].split()), match[2]
+    sign = " ".join(match[1].split())
+    rest = match[2]
     inside = _LIST.fullmatch(rest)
     if sign in ("in", "not in") and inside is None:
         raise _invalid_rule_error(text)

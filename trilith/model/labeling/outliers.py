@@ -84,7 +84,8 @@ def prediction_range(extremes: F32, loss: Loss) -> tuple[float, float] | None:
     rows = [_stored_extremes(row) for row in extremes if row[SEEN]]
     if sum(map(len, rows)) < _YOUNG:
         return None
-    low, high = min(row.item(0) for row in rows), max(row.item(-1) for row in rows)
+    low = min(row.item(0) for row in rows)
+    high = max(row.item(-1) for row in rows)
     if not (margin := _WIDTHS * (high - low)):
         return None
     return low * high / (high + margin) if loss.is_of_amounts else low - margin, high + margin
@@ -109,7 +110,8 @@ def neutralize_outliers(
             continue
         # Extra passes must not make an outlier look common.
         is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
-        old, new = _select_extremes(*map(_stored_extremes, stored)), _select_extremes(own[is_new])
+        old = _select_extremes(*map(_stored_extremes, stored))
+        new = _select_extremes(own[is_new])
         if not len(extremes := _select_extremes(old, new)):
             continue
         low, high = _inlier_bounds(extremes)
@@ -120,7 +122,8 @@ def neutralize_outliers(
         sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_variable_name(label)] = sample.astype(np.float32)[None]
         # A model on top of a base model has no label statistics.
-        seen, known = stored[:, SEEN].sum(), dense.get(loss.variable)
+        seen = stored[:, SEEN].sum()
+        known = dense.get(loss.variable)
         if known is not None and len(old) and (old[0] < low or old[-1] > high):
             margin *= max(seen, known[..., 0].max()) >= _YOUNG
             least, most = _inlier_bounds(old)
@@ -192,7 +195,8 @@ def _inlier_bounds(extremes: F32) -> tuple[float, float]:
     if differing < 3:
         return values.item(0), values.item(-1)
     rank = max(differing // _LEFT_OUT, 2)
-    low, high = values[rank - 1], values[-rank]
+    low = values[rank - 1]
+    high = values[-rank]
     margin = _WIDTHS * _CHANCE ** (1 / (2 - differing)) * (high - low)
     usual = values[(low - margin <= values) & (values <= high + margin)]
     return usual.item(0), usual.item(-1)

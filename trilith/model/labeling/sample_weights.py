@@ -68,13 +68,12 @@ class WeightSpec:
 
     def example_counts(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
         """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
-        weights, first = (
-            np.asarray(batch.weights, np.float64),
-            np.atleast_2d(np.asarray(batch.labels).T)[0],
-        )
+        weights = np.asarray(batch.weights, np.float64)
+        first = np.atleast_2d(np.asarray(batch.labels).T)[0]
         if self.counts is not None or not (used := (weights > 0) & ~np.isnan(first)).any():
             return weights if self.counts and batch.size else None, None
-        labels, given = first[used], weights[used]
+        labels = first[used]
+        given = weights[used]
         signs = np.where(labels == 0, -1, 1)
         # Class weights and sampling rates have few values.
         if len(np.unique(given * signs)) - len(np.unique(signs)) < np.clip(len(given) // 4, 1, 6):
@@ -113,7 +112,8 @@ def are_rates(labels: F64, weights: F64) -> bool:
 
 def is_aggregated(cells: I64, labels: F64, weights: F64) -> bool:
     """Return whether rows with binary labels and positive weights count outcomes. `cells` numbers their features."""
-    signs, sizes = np.where(labels == 0, -1, 1), np.bincount(cells)
+    signs = np.where(labels == 0, -1, 1)
+    sizes = np.bincount(cells)
     is_rarer = signs * (signs.sum() + 0.5) < 0
     rarer = cells[is_rarer]
     imbalance = (np.bincount(cells, signs) ** 2 / sizes)[rarer]
@@ -143,7 +143,8 @@ class ScaledBatch(NamedTuple):
 
 def scale_sample_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> ScaledBatch:
     """Divide a batch's weights by a power of two, and limit outliers. Weights of 0 and 1 stay as they are."""
-    known, weights = dense.get(HISTOGRAM.name), batch.weights
+    known = dense.get(HISTOGRAM.name)
+    weights = batch.weights
     if known is None or weights is None or batch.labels is None or not weights.any():
         return ScaledBatch(batch, {})
     used = weights > 0

@@ -27,7 +27,8 @@ class LabelShares:
 
         The first batch estimates the label statistics from its own labels.
         """
-        loss, known = self.loss, variables.get(self.loss.variable)
+        loss = self.loss
+        known = variables.get(self.loss.variable)
         if known is None or known[0] < len(labels):
             limited = clip_outliers(labels[:, 0])
             known = loss.updated_stats(limited[~np.isnan(limited)], known)

@@ -30,7 +30,9 @@ class AttentionPooling:
         self.name = field.name
         self._field = field
         self._target = field.target or ""
-        self._width, self._lead, self._dim = width, lead, width - lead
+        self._width = width
+        self._lead = lead
+        self._dim = width - lead
         self._variables = [f"{field.name}.attention.{part}" for part in ("weight", "places", "out")]
         self._scratch = Scratch()
 
@@ -85,10 +87,8 @@ class AttentionPooling:
     def _kernel_args(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
         rows = as_kernel_input(inputs.rows[self._field.table]).reshape(-1)
         inverse = inputs.lookups[self._field.table].inverse
-        targets, entries = (
-            as_kernel_input(inverse[self._target]),
-            as_kernel_input(inverse[self.name]),
-        )
+        targets = as_kernel_input(inverse[self._target])
+        entries = as_kernel_input(inverse[self.name])
         return rows, self._width, self._lead, targets, entries, field_id_offsets(inputs, self.name)
 
     def _activations(self, inputs: Inputs) -> tuple[F32, F32]:

@@ -33,7 +33,8 @@ class Bfloat16Products(LayerProducts):
     cost = 0.5
 
     def __init__(self, *, is_native: bool) -> None:
-        self._is_native, self._scratch = is_native, Scratch()
+        self._is_native = is_native
+        self._scratch = Scratch()
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
         if _is_small_matmul(len(x), *weight.shape):
@@ -51,7 +52,8 @@ class Bfloat16Products(LayerProducts):
         (n, k), m = x.shape, dout.shape[1]
         if _is_small_matmul(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
             return super().weight_gradient(x, dout)
-        out, depth = np.empty((k, m), np.float32), BLOCK // 2 + 1
+        out = np.empty((k, m), np.float32)
+        depth = BLOCK // 2 + 1
         scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
         sum_outer_products(
             _to_flat_kernel_array(x),
@@ -123,12 +125,16 @@ def select_training_matmuls(precision: str) -> LayerProducts:
 @cache
 def _passes_self_test() -> bool:
     """Compare the products with float32 on small integers, for which both are exact. Warn if they differ."""
-    rng, products = np.random.default_rng(0), Bfloat16Products(is_native=has_avx512_bf16())
-    n, k, m = BLOCK + 3, 77, 69
+    rng = np.random.default_rng(0)
+    products = Bfloat16Products(is_native=has_avx512_bf16())
+    n = BLOCK + 3
+    k = 77
+    m = 69
     x, weight, dout = (
         rng.integers(-9, 10, shape).astype(np.float32) for shape in ((n, k), (k, m), (n, m))
     )
-    out, dx = np.empty_like(dout), np.empty_like(x)
+    out = np.empty_like(dout)
+    dx = np.empty_like(x)
     products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
     found = out, dx, products.weight_gradient(x, dout)

@@ -41,7 +41,9 @@ class CrossNet:
     def dense_shapes(self) -> dict[str, DenseShape]:
         """Return the variables' shapes by name, with initial scales that preserve the variance."""
         shapes: dict[str, DenseShape] = {}
-        width, rank, parts = self._width, self._rank, self._parts
+        width = self._width
+        rank = self._rank
+        parts = self._parts
         for i in range(self._layers):
             if rank is None:
                 shapes[self._variable_name(i, "weight")] = DenseShape(
@@ -88,7 +90,9 @@ class CrossNet:
 
         dout: float32[n, D], the gradient of the output. It is overwritten.
         """
-        x0, dense, products = self._inputs[0], inputs.dense, inputs.products
+        x0 = self._inputs[0]
+        dense = inputs.dense
+        products = inputs.products
         dx0 = self._scratch.matrix(f"{self._name}.dx0", *x0.shape)
         dx0.fill(0)
         dz = self._scratch.matrix(f"{self._name}.dz", *x0.shape)
@@ -102,10 +106,8 @@ class CrossNet:
                 grads[self._variable_name(i, "weight")] = products.weight_gradient(x, dz)
                 products.input_gradient(dz, dense[self._variable_name(i, "weight")], through)
             else:
-                low, dlow = (
-                    self._low_rank_scratch(i, "low", x),
-                    self._low_rank_scratch(0, "dlow", x),
-                )
+                low = self._low_rank_scratch(i, "low", x)
+                dlow = self._low_rank_scratch(0, "dlow", x)
                 grads[self._variable_name(i, "u")] = products.weight_gradient(low, dz)
                 products.input_gradient(dz, dense[self._variable_name(i, "u")], dlow)
                 grads[self._variable_name(i, "v")] = products.weight_gradient(x, dlow)

@@ -60,7 +60,8 @@ class Dcn:
         from trilith.model.models.mlp import Mlp
 
         self._layout = layout
-        self.row_width, self.leading_zeros = dim, 0
+        self.row_width = dim
+        self.leading_zeros = 0
         self._embedding = Embedding(layout, dim, lead=False)
         self._width = self._embedding.width + layout.dense_width
         self._parallel = structure == "parallel"

@@ -50,7 +50,8 @@ class DeepFm:
 
         self._layout = layout
         self._dim = dim
-        self.row_width, self.leading_zeros = 1 + dim, 1
+        self.row_width = 1 + dim
+        self.leading_zeros = 1
         self._embedding = PairEmbedding(layout, dim)
         self._scratch = Scratch()
         self._product = SharedProduct(layout, dim, 1, self._scratch)
@@ -85,7 +86,9 @@ class DeepFm:
         return LayeredOutputs(logits, deep, inputs.batch.dense)
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        n, dim, shared = candidates.size, self._dim, candidates.shared
+        n = candidates.size
+        dim = self._dim
+        shared = candidates.shared
         vectors = (len(self._layout.fields) - shared) * dim
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
         of_all = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)

@@ -52,7 +52,9 @@ class Projection:
     def __init__(self, feature: str, columns: slice, width: int, lead: int) -> None:
         self.name = _projected_field_name(feature)
         self._variable = projection_variable_name(feature)
-        self._columns, self._dim, self._lead = columns, width - lead, lead
+        self._columns = columns
+        self._dim = width - lead
+        self._lead = lead
 
     def dense_shapes(self) -> dict[str, DenseShape]:
         """Return the projection matrix's shape. Its initial scale matches that of new embeddings."""
@@ -93,7 +95,8 @@ class DerivedModel:
         ]
         fields += [FidField(_projected_field_name(name), 0, _TABLE) for name in layout.vectors]
         self.inner = build(replace(layout, fields=tuple(fields), table_dims=dims))
-        width, lead = self.row_width, self.leading_zeros
+        width = self.row_width
+        lead = self.leading_zeros
         self._widths = {_TABLE: width} | {table: lead + dim for table, dim in dims}
         self._derivations: list[DerivedFieldLayer] = [
             *(
@@ -141,10 +144,13 @@ class DerivedModel:
 
     def _add_derived_embeddings(self, inputs: Inputs) -> Inputs:
         """Return the inputs with extra tables that hold the attention-pooled and projected embeddings."""
-        lookups, tables, n = dict(inputs.lookups), dict(inputs.rows), inputs.batch.size
+        lookups = dict(inputs.lookups)
+        tables = dict(inputs.rows)
+        n = inputs.batch.size
         for table, derivations in self._by_table.items():
             rows = np.zeros((len(derivations), n, self._widths[table]), np.float32)
-            indexes, inverse = np.arange(len(derivations) * n), {}
+            indexes = np.arange(len(derivations) * n)
+            inverse = {}
             for at, derivation in enumerate(derivations):
                 derivation.forward(inputs, rows[at])
                 inverse[derivation.name] = indexes[at * n : (at + 1) * n]
@@ -155,7 +161,9 @@ class DerivedModel:
 
     def _backpropagate_derived(self, inputs: Inputs, found: Gradients) -> Gradients:
         """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
-        tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
+        tables = dict(found.rows)
+        dense = dict(found.dense)
+        n = inputs.batch.size
         for table, derivations in self._by_table.items():
             drows = tables.pop(table).reshape(len(derivations), n, self._widths[table])
             for derivation, own in zip(derivations, drows, strict=True):

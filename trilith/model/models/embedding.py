@@ -67,7 +67,9 @@ class Embedding:
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
         rows = {table: as_kernel_input(found).reshape(-1) for table, found in inputs.rows.items()}
-        widths, lead, out = self._widths, self._lead, x.reshape(-1)
+        widths = self._widths
+        lead = self._lead
+        out = x.reshape(-1)
         columns = self._columns
         for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
@@ -77,7 +79,8 @@ class Embedding:
     def forward_pooled(self, rows: F32, places: I64, linear: F32, x: F32) -> None:
         """Do the work of forward() for the `rows` and the place_matrix() of Candidates."""
         for dim, fields in self._fields_by_dim.items():
-            width, columns = self._lead + dim, self._columns[fields]
+            width = self._lead + dim
+            columns = self._columns[fields]
             flat = as_kernel_input(rows[:, :width]).reshape(-1)
             gather(flat, width, self._lead, places[fields].ravel(), columns, linear, x.reshape(-1))
 
@@ -104,11 +107,14 @@ class Embedding:
         self, inputs: Inputs, table: str, names: tuple[str, ...]
     ) -> tuple[tuple[U64, I64, I64, I64], list[tuple[I64, F32]]]:
         """Return the row indices of a table's lists, and the rows and factors of each weighted list."""
-        lists, copies = inputs.lookups[table].packed_inverse(inputs.batch, names), []
+        lists = inputs.lookups[table].packed_inverse(inputs.batch, names)
+        copies = []
         if self._weighted:  # their indices refer to scaled copies, which follow the table's rows
-            lists, end = lists.with_fids(lists.fids.copy()), len(inputs.rows[table])
+            lists = lists.with_fids(lists.fids.copy())
+            end = len(inputs.rows[table])
             for field in (field for field in self._weighted if field.table == table):
-                at, column = lists[field.name].fids, inputs.batch.columns[field.name]
+                at = lists[field.name].fids
+                column = inputs.batch.columns[field.name]
                 copies.append((at.astype(np.int64), field.id_factors(column)[:, None]))
                 at[:] = np.arange(end, end + len(at))
                 end += len(at)
@@ -131,7 +137,9 @@ class Embedding:
             table: np.zeros((len(lookup.fids), inputs.rows[table].shape[1]), np.float32)
             for table, lookup in inputs.lookups.items()
         }
-        widths, lead, dvectors = self._widths, self._lead, as_kernel_input(dx).reshape(-1)
+        widths = self._widths
+        lead = self._lead
+        dvectors = as_kernel_input(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
         for table, (names, fields, _) in self._single_fields.items():
@@ -153,11 +161,13 @@ class Embedding:
         """Backpropagate through the pooling of _gather_lists(), and add the row gradients to `grads`."""
         for table, (names, fields, poolings) in self._pooled_fields.items():
             lists, copies = self._list_indices(inputs, table, names)
-            whole, (end, width) = grads[table], grads[table].shape
+            whole = grads[table]
+            (end, width) = grads[table].shape
             if copies:
                 whole = np.pad(whole, ((0, sum(len(at) for at, _ in copies)), (0, 0)))
                 grads[table] = whole[:end]
-            lead, out = self._lead, whole.reshape(-1)
+            lead = self._lead
+            out = whole.reshape(-1)
             scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], width, lead, out)
             for at, factors in copies:
                 scaled = (whole[end : end + len(at)] * factors).reshape(-1)

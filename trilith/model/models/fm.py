@@ -33,9 +33,11 @@ class FactorisationMachine:
     """
 
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
-        self._layout, self._is_precise = layout, bool(layout.standardised)
+        self._layout = layout
+        self._is_precise = bool(layout.standardised)
         self._dim = dim
-        self.row_width, self.leading_zeros = 1 + dim, 1
+        self.row_width = 1 + dim
+        self.leading_zeros = 1
         self._embedding = PairEmbedding(layout, dim)
         # Only pooled embeddings must be saved for the backward pass.
         pooled = np.array([field.pooling is not None for field in layout.fields], np.bool_)

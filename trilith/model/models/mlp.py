@@ -139,11 +139,9 @@ class Mlp:
         dh: float32[n, out_width], the gradient of the output. It is overwritten.
         """
         for i in reversed(range(len(self._widths) - 1)):
-            layer, weight, below = (
-                self._layers[i],
-                inputs.dense[self._weight_name(i)],
-                self._outputs[i],
-            )
+            layer = self._layers[i]
+            weight = inputs.dense[self._weight_name(i)]
+            below = self._outputs[i]
             dbias = np.empty(weight.shape[1], np.float32)
             relu_gradient(self._outputs[i + 1], dh, dbias)
             dbelow = self._scratch.matrix(f"{self._name}.{i}.dx", *below.shape)

@@ -49,7 +49,8 @@ class MultiHeadDeepFm:
         self._layout = layout
         self._heads = tuple(heads)
         self._dim = dim
-        self.row_width, self.leading_zeros = len(heads) + dim, len(heads)
+        self.row_width = len(heads) + dim
+        self.leading_zeros = len(heads)
         self._embedding = Embedding(layout, self.row_width, lead=False)
         self._scratch = Scratch()
         self._has_gates = experts is not None
@@ -76,7 +77,9 @@ class MultiHeadDeepFm:
         return shapes
 
     def forward(self, inputs: Inputs) -> F32:
-        n, fields, heads = inputs.batch.size, len(self._layout.fields), len(self._heads)
+        n = inputs.batch.size
+        fields = len(self._layout.fields)
+        heads = len(self._heads)
         rows = self._scratch.matrix("rows", n, self._embedding.width)
         self._embedding.forward(inputs, np.zeros(n, np.float32), rows)
         field_rows = rows.reshape(n, fields, self.row_width)
@@ -103,9 +106,11 @@ class MultiHeadDeepFm:
         return logits
 
     def to_onnx(self, given: GraphInputs) -> Value:
-        rows, dense = given.stack_fields(self._layout), given.dense
+        rows = given.stack_fields(self._layout)
+        dense = given.dense
         vectors = rows.columns(len(self._heads), self.row_width)
-        x, pairs = given.concat_with_dense(vectors), pairwise_products(vectors)
+        x = given.concat_with_dense(vectors)
+        pairs = pairwise_products(vectors)
         bottoms = [mlp.to_onnx(x, dense) for mlp in self._mlps]
         logits = []
         for head in self._heads:
@@ -121,7 +126,9 @@ class MultiHeadDeepFm:
     def backward(self, dlogits: F32) -> Gradients:
         """Return the gradients of the last forward pass, given dlogits (float32[size, heads])."""
         inputs, (x, sums, pairs, bottoms, gates) = self._pending.take()
-        n, fields, heads = inputs.batch.size, len(self._layout.fields), len(self._heads)
+        n = inputs.batch.size
+        fields = len(self._layout.fields)
+        heads = len(self._heads)
         means = dlogits / np.float32(max(n, 1))
         grads: dict[str, F32] = {}
         dx = np.zeros_like(x)

@@ -75,7 +75,8 @@ class PackedMlp:
                 sum((depth + 1) * width for depth, width in pairs) + widths[-1]
             )
             self._packed[:] = 0
-        packed, at = self._packed, 0
+        packed = self._packed
+        at = 0
         for (depth, width), weight, bias in zip(
             pairs, variables[:-1:2], variables[1::2], strict=True
         ):

@@ -35,14 +35,13 @@ class PairEmbedding(Embedding):
         columns: int64[fields], each field's offset in x, or -1 to omit a single-valued field.
         Returns each example's sum of embeddings as a new float32[n, dim] array.
         """
-        dim, flat = self._dim, x.reshape(-1)
+        dim = self._dim
+        flat = x.reshape(-1)
         sums = np.zeros((inputs.batch.size, dim), np.float32)
         flat_sums = sums.reshape(-1)
         for table, (names, fields, _) in self._single_fields.items():
-            rows, places = (
-                as_kernel_input(inputs.rows[table]),
-                inputs.lookups[table].inverse_index(names),
-            )
+            rows = as_kernel_input(inputs.rows[table])
+            places = inputs.lookups[table].inverse_index(names)
             # With lists, most rows may belong to none of these fields.
             own = np.empty(len(rows) if len(rows) < len(places) else 0, np.float32)
             chosen = columns[fields]
@@ -90,8 +89,11 @@ class PairEmbedding(Embedding):
         sums: The result of forward_pairs(), overwritten. dx: float32[n, D], the gradient of x, multiplied by
             `scale`. Its multi-valued columns are overwritten.
         """
-        dim, flat, flat_dx = self._dim, x.reshape(-1), dx.reshape(-1)
-        times, share = np.float32(scale), np.float32(1.0 / scale)
+        dim = self._dim
+        flat = x.reshape(-1)
+        flat_dx = dx.reshape(-1)
+        times = np.float32(scale)
+        share = np.float32(1.0 / scale)
         sums *= dlogits[:, None]
         pulls = sums.reshape(-1)
         grads = {
@@ -99,11 +101,10 @@ class PairEmbedding(Embedding):
             for table, lookup in inputs.lookups.items()
         }
         for table, (names, fields, _) in self._single_fields.items():
-            rows, places = (
-                as_kernel_input(inputs.rows[table]),
-                inputs.lookups[table].inverse_index(names),
-            )
-            chosen, out = columns[fields], grads[table].reshape(-1)
+            rows = as_kernel_input(inputs.rows[table])
+            places = inputs.lookups[table].inverse_index(names)
+            chosen = columns[fields]
+            out = grads[table].reshape(-1)
             scatter_pairs(
                 dlogits, pulls, flat_dx, times, chosen, places, rows.reshape(-1), dim, out
             )

@@ -52,10 +52,8 @@ class RecommenderCore:
         from trilith.model.recommender.clicks import CLICKS
         from trilith.model.recommender.ranker import RANKER
 
-        shapes, clicks = (
-            {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)},
-            self.retrieval.clicks,
-        )
+        shapes = {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)}
+        clicks = self.retrieval.clicks
         if self.scorer is not None:
             # The pushes for this variable are changes, whatever optimizer the scorer has.
             shapes[RANKER] = replace(shapes[RANKER], optimizer=Sgd(learning_rate=1.0))
@@ -167,7 +165,8 @@ class RecommenderModel(CandidatesSection, ModelOptions):
         slots = {field.name: field.slot for field in layout.fields}
         sizes = self.neighbors, self.history
         spans = {name: (own.start, own.stop) for name, own in layout.dense_slices.items()}
-        attributes, numbers = list[ItemAttribute](), list[ItemAttribute]()
+        attributes = list[ItemAttribute]()
+        numbers = list[ItemAttribute]()
         for attribute in layout.attributes:
             found = ItemAttribute(
                 attribute.name,
@@ -178,7 +177,8 @@ class RecommenderModel(CandidatesSection, ModelOptions):
             (attributes if attribute.name in slots or attribute.is_vector else numbers).append(
                 found
             )
-        ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
+        ids = (slots[self.user], slots[self.item])
+        guest = slots.get(self.guest or "")
         hides = any(weight < 0 for weight in (self.weights or {}).values())
         state = RecommenderState(
             *ids,

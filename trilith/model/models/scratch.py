@@ -58,5 +58,6 @@ class SavedForward(Generic[T]):
         """Return and clear the saved forward pass. Raises BackwardBeforeForwardError if there is none."""
         if self._saved is None:
             raise BackwardBeforeForwardError
-        kept, self._saved = self._saved, None
+        kept = self._saved
+        self._saved = None
         return kept

@@ -50,7 +50,9 @@ class SharedProduct:
 
     def __init__(self, layout: FeatureLayout, dim: int, lead: int, scratch: Scratch) -> None:
         """Create the layer for table rows in which the embedding starts at index `lead`."""
-        self._dim, self._lead, self._scratch = dim, lead, scratch
+        self._dim = dim
+        self._lead = lead
+        self._scratch = scratch
         self._dense_width = layout.dense_width
         self._width = len(layout.fields) * dim + layout.dense_width
         self._field_offsets = np.arange(len(layout.fields), dtype=np.int64) * dim
@@ -73,19 +75,24 @@ class SharedProduct:
 
     def assign_columns(self, inputs: Inputs) -> I64:
         """Return each field's column in the input matrix, or -1 for low-cardinality fields left out of it."""
-        self._shared, places = [], []
-        n, dim, begin = inputs.batch.size, self._dim, 0
+        self._shared = []
+        places = []
+        n = inputs.batch.size
+        dim = self._dim
+        begin = 0
         if n < max(_LEAST_EXAMPLES, _EXAMPLES_PER_FIELD * len(self._field_offsets)):
             return self._field_offsets
         for table, fields in self._single_fields.items():
             found = inputs.lookups[table].inverse_index(list(fields)).reshape(-1, n)
             # Fids are numbered by first occurrence, field by field, so a field's rows are contiguous.
-            firsts, lasts = found.min(axis=1).tolist(), found.max(axis=1).tolist()
+            firsts = found.min(axis=1).tolist()
+            lasts = found.max(axis=1).tolist()
             for f, own, first, last in zip(fields.values(), found, firsts, lasts, strict=True):
                 u = last + 1 - first
                 if u * _EXAMPLES_PER_ROW > n * inputs.products.cost:
                     continue
-                rows, lines = slice(first, last + 1), slice(f * dim, (f + 1) * dim)
+                rows = slice(first, last + 1)
+                lines = slice(f * dim, (f + 1) * dim)
                 vectors = inputs.rows[table][rows, self._lead :]
                 shares = slice(begin, begin + u)
                 self._shared.append(_SharedField(table, rows, vectors, lines, shares))
@@ -140,12 +147,15 @@ class SharedProduct:
 
     def add_embedding_gradients(self, grads: Mapping[str, F32], scale: float) -> None:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
-        times, lead, column = np.float32(scale), self._lead, self._field_offsets[:1]
+        times = np.float32(scale)
+        lead = self._lead
+        column = self._field_offsets[:1]
         for field, taught in zip(
             self._shared, self._shared_gradients if self._shared else (), strict=True
         ):
             rows = np.arange(field.rows.start, field.rows.stop)
-            zeros, out = np.zeros(len(taught), np.float32), grads[field.table].reshape(-1)
+            zeros = np.zeros(len(taught), np.float32)
+            out = grads[field.table].reshape(-1)
             scatter(zeros, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
 
     def _shared_products_buffer(self, weight: F32) -> F32:

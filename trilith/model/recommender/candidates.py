@@ -65,7 +65,8 @@ def hash_set_size(entries: int) -> int:
 def distinct_ids(ids: I64) -> tuple[I64, I64]:
     """Return the distinct IDs in order of first occurrence, and each ID's index among them. Negative IDs get -1."""
     size = hash_set_size(ids.size)
-    distinct, places = np.empty(ids.size, np.int64), np.empty(ids.shape, np.int64)
+    distinct = np.empty(ids.size, np.int64)
+    places = np.empty(ids.shape, np.int64)
     scratch = np.zeros(size, np.int64), np.empty(size, np.int32)
     return distinct[: number_distinct(ids.ravel(), *scratch, distinct, places.ravel())], places
 
@@ -81,7 +82,8 @@ class CandidatePool:
         size = hash_set_size(most + excluded.shape[1])
         self.keys = np.zeros(requests * size, np.int64)
         self.numbers = np.empty(requests * size, np.int32)
-        self.items, self.counts = np.empty((requests, most), np.int64), np.zeros(requests, np.int64)
+        self.items = np.empty((requests, most), np.int64)
+        self.counts = np.zeros(requests, np.int64)
         self.items.fill(-1)
         self.add(excluded, -1)
 

@@ -83,7 +83,8 @@ class EventWeights(LabelSpec):
         rows.reject(
             _hash_ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
         )
-        has_user, clicks = self.has_user(rows), self.clicks(rows)
+        has_user = self.has_user(rows)
+        clicks = self.clicks(rows)
         is_event = np.isnan(clicks)
         has_user &= is_event
         others = np.where(is_event, np.float32(0), clicks)

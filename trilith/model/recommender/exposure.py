@@ -288,7 +288,8 @@ class Exposure:
 
     def sampled_page_keys(self, seeds: U64, count: int) -> U64:
         """Return the keys of the pages that sample_new_items() reads."""
-        last, keys = max(count - 1, 0) // PAGE_ITEMS, []
+        last = max(count - 1, 0) // PAGE_ITEMS
+        keys = []
         for seed in seeds.tolist():
             keys.append(last)
             for power in _POWERS:
@@ -322,10 +323,8 @@ class Exposure:
         The first has the weighted number of views, or 0 if the user clicked the item. The second marks clicked items.
         """
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
-        viewed, is_clicked = (
-            Requests.from_rows(user, np.zeros(1), pulled[VIEWS]),
-            pulled[CLICKED][:, 0] > 0,
-        )
+        viewed = Requests.from_rows(user, np.zeros(1), pulled[VIEWS])
+        is_clicked = pulled[CLICKED][:, 0] > 0
         at, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
         ignored = np.zeros(len(items), np.float32)
         ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]

@@ -157,7 +157,8 @@ class HighCtrItems(FeedSource):
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         rates = listed.outcomes.rows.ravel(), HALF_LIVES_S, listed.outcomes.overall_ctr
-        support, strengths = 4 / (listed.totals.item(-1) + 10), np.empty(out.shape[1], np.float32)
+        support = 4 / (listed.totals.item(-1) + 10)
+        strengths = np.empty(out.shape[1], np.float32)
         write_click_rates(*rates, listed.places, listed.events, support, out.ravel(), strengths)
         return SourceSupport(strengths)
 
@@ -202,7 +203,8 @@ class IgnoredViews(FeedSource):
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
         del proposed
-        views, clicks = _require_feed(requests).views, np.zeros(len(listed.items), np.int64)
+        views = _require_feed(requests).views
+        clicks = np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
             owners, ages = np.nonzero(requests.items >= 0)
             had, candidates = listed.find(owners, requests.items[owners, ages])
@@ -278,9 +280,11 @@ class Affinities(FeedSource):
 
     def candidate_groups(self, requests: Requests, listed: Candidates, pull: Pull) -> Groups:
         """Return the groups of candidates, by their stored attributes."""
-        values, size = listed.values, len(listed.distinct)
+        values = listed.values
+        size = len(listed.distinct)
         if self._has_vectors:
-            stored, end = FidColumn(values.values.view(np.uint64), values.offsets), 0
+            stored = FidColumn(values.values.view(np.uint64), values.offsets)
+            end = 0
             columns = [
                 vector_buckets(read_item_vectors(self.state, attribute, listed.distinct, pull))
                 if attribute.span
@@ -316,7 +320,9 @@ class Affinities(FeedSource):
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
-        pull, rates, outcomes = proposed, len(out) - len(self.state.numbers), listed.outcomes
+        pull = proposed
+        rates = len(out) - len(self.state.numbers)
+        outcomes = listed.outcomes
         assert outcomes is not None  # noqa: S101  # a feed reads them
         if self.state.numbers:
             numbers = self.compress_numbers(self.stored_numbers(listed.distinct, pull))

@@ -54,7 +54,8 @@ class LoginChanges:
         """Wrap `pull` so that it returns the histories as they are after the logins."""
 
         def pull_merged_histories(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
-            rows, moves = pull(wanted), self.updates[USERS]
+            rows = pull(wanted)
+            moves = self.updates[USERS]
             if len(fids := wanted.get(USERS, moves.fids[:0])) and len(moves.fids):
                 order = np.argsort(fids)
                 places = order.take(np.searchsorted(fids, moves.fids, sorter=order), mode="clip")
@@ -69,7 +70,8 @@ class LoginChanges:
         both = dict(updates)
         for table, own in self.updates.items():
             later = updates.get(table, StateUpdate(own.fids[:0], own.rows[:0]))
-            fids, rows = np.append(own.fids, later.fids), np.concatenate([own.rows, later.rows])
+            fids = np.append(own.fids, later.fids)
+            rows = np.concatenate([own.rows, later.rows])
             if table != USERS:
                 fids, first = np.unique(fids, return_index=True)
                 rows = rows[first]
@@ -79,7 +81,8 @@ class LoginChanges:
 
 def event_owners(users: U64, guests: U64) -> tuple[U64, I64, Bool]:
     """Return each record's owner, the records with a guest in order of guest, and which of those a user owns."""
-    has_user, own = ~is_anonymous(users), np.flatnonzero(~is_anonymous(guests))
+    has_user = ~is_anonymous(users)
+    own = np.flatnonzero(~is_anonymous(guests))
     own = own[np.argsort(guests[own], kind="stable")]
     # An event goes straight to the user who next logs in with its guest ID within the batch.
     logins = np.where(has_user[own], np.arange(len(own)), len(own) - 1)
@@ -99,14 +102,16 @@ def login_changes(
     known, first = np.unique(guests[own], return_index=True)
     moves = is_users[first]
     pulled = pull({USERS: known, LOGINS: known[moves]})
-    stored, receipts = pulled[USERS].view(np.uint32), pulled[LOGINS].view(np.uint32)
+    stored = pulled[USERS].view(np.uint32)
+    receipts = pulled[LOGINS].view(np.uint32)
     # If only the guest's shard has applied this batch, the guest's history is in its receipt.
     tag = xxh3_64_intdigest(repr(batch.spans).encode() + batch.event_ts_us.tobytes()) | 1
     tags = np.array([tag], np.uint64).view(np.uint32)
     is_replay = (receipts[:, :2] == tags).all(axis=1)
     histories = np.where(is_replay[:, None], receipts[:, 2:], stored[moves])
     has_any = histories[:, HISTORY_USED] > 0
-    sources, targets = known[moves][has_any], owners[own[first]][moves][has_any]
+    sources = known[moves][has_any]
+    targets = owners[own[first]][moves][has_any]
     histories = histories[has_any]
     written = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
     updates = {

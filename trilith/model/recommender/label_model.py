@@ -96,7 +96,8 @@ class _Scale:
 
     def lifts(self, sums: F64) -> F64:
         """Return how far the smoothed mean of each group lies above the overall mean."""
-        counts, totals = sums[:, COUNT], sums[:, TOTAL]
+        counts = sums[:, COUNT]
+        totals = sums[:, TOTAL]
         lifts: F64 = (totals - counts * self._mean) / (counts + self._smoothing)
         return lifts / self._unit if self._link == "identity" else np.log1p(lifts / self._mean)
 
@@ -152,7 +153,8 @@ class LabelModel:
 
     def dense_shapes(self) -> dict[str, DenseShape]:
         parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
-        linear, shapes = tuple(self._columns.tolist()), {}
+        linear = tuple(self._columns.tolist())
+        shapes = {}
         numbers = tuple(at for at in linear if self._names[at].startswith("value of "))
         for label in self.labels:
             optimizer = FeedRegression(
@@ -182,7 +184,8 @@ class LabelModel:
     ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
         """Return the pushes for the regressions and the unweighted sums. `labels` is float32[n, labels], or NaN."""
         groups = self._user_groups(pairs)
-        sharing, owning = pairs.groups.pairs, groups.pairs
+        sharing = pairs.groups.pairs
+        owning = groups.pairs
         amounts = np.nan_to_num(labels.T.astype(np.float64))
         stored = self._pull_sums(self._overall_keys, self._current_salts(pull), pull)
         resets = np.zeros_like(stored[:, 0])
@@ -191,7 +194,8 @@ class LabelModel:
         samples = {}
         updates = [{LABEL_SUMS: StateUpdate(self._reset_keys, resets.view(np.float32))}]
         for at, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
-            label, is_known = self.labels[at], ~np.isnan(labels[:, at])
+            label = self.labels[at]
+            is_known = ~np.isnan(labels[:, at])
             if not is_known.any():
                 continue
             counts = _counts(label, pairs)

@@ -61,7 +61,8 @@ class AddUserLabels(EntryRule):
     name, entry_width = "add labels of a user", 3
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        cells, tags = rows.reshape(-1, 3), entries[:, 0]
+        cells = rows.reshape(-1, 3)
+        tags = entries[:, 0]
         at = places * _CELLS + tags.astype(np.int64) % _CELLS
         before = cells[at, 0]
         cells[at, 0] = tags

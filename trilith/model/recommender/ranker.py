@@ -94,7 +94,8 @@ class Ranker:
 
     def _adagrad_step(self, parameters: F32, x: F32, both: F32, slopes: F32) -> None:
         """Apply one AdaGrad step. `both` is the result of _forward(), and is overwritten."""
-        weights, squares = parameters[:, : _HIDDEN + 1], parameters[:, _HIDDEN + 1 :]
+        weights = parameters[:, : _HIDDEN + 1]
+        squares = parameters[:, _HIDDEN + 1 :]
         gradient = np.zeros_like(weights)
         gradient[0, :_HIDDEN] = both[:_HIDDEN] @ slopes
         np.greater(both, 0, out=both, casting="unsafe")
@@ -109,7 +110,8 @@ class Ranker:
 def softmax(scores: F32, offsets: I64) -> F32:
     """Return each candidate's probability among those of its request."""
     lengths = np.diff(offsets)
-    begins, lengths = offsets[:-1][lengths > 0], lengths[lengths > 0]
+    begins = offsets[:-1][lengths > 0]
+    lengths = lengths[lengths > 0]
     shifted = scores - np.repeat(np.maximum.reduceat(scores, begins), lengths)
     found: F32 = np.exp(np.maximum(shifted, -30))
     found /= np.repeat(np.add.reduceat(found, begins), lengths)

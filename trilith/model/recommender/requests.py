@@ -67,10 +67,13 @@ class Requests:
         # Decode at least two entries per user, because the model reads the time between the two latest events.
         most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
         most = min(most, (width - merges.HISTORY_HEAD) // merges.ENTRY)
-        entries, events = np.empty((3, r, most), np.int64), np.empty((2, r), np.int64)
+        entries = np.empty((3, r, most), np.int64)
+        events = np.empty((2, r), np.int64)
         weights = np.empty((r, most), np.float32)
         decode_histories(words, width, _WEIGHTS, entries.ravel(), weights.ravel(), events.ravel())
-        items, times_s, counts = entries[0], entries[1], entries[2]
+        items = entries[0]
+        times_s = entries[1]
+        counts = entries[2]
         return cls(
             users, now_s, items, times_s, counts, weights, events[0], events[1], None, version
         )

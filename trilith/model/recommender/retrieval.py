@@ -145,7 +145,8 @@ class Retrieval:
         if PROMISING in wanted:
             listed = as_float64(rows[PROMISING]).reshape(-1, 2)
             promising = listed[:, 0].take((-listed[:, 1]).argsort(kind="stable")).astype(np.int64)
-            promising, arrivals = promising[promising > 0] - 1, item_arrival_count(rows[OUTCOMES])
+            promising = promising[promising > 0] - 1
+            arrivals = item_arrival_count(rows[OUTCOMES])
             self._shared = requests.version, promising, arrivals
         views = merge_histories(rows[VIEWS]) if has_guests else rows[VIEWS]
         if seeds is None:
@@ -201,8 +202,10 @@ class Retrieval:
         """Return the outcomes of a feed's candidates, the deviations of their log odds, and which are on trial."""
         assert listed.outcomes is not None  # noqa: S101  # the caller has a feed
         assert self.exposure is not None  # noqa: S101
-        outcomes, mean = listed.outcomes.take(listed.places), listed.outcomes.overall_ctr
-        deviations, on_trial = np.empty(len(listed.items)), np.empty(len(listed.items), np.bool_)
+        outcomes = listed.outcomes.take(listed.places)
+        mean = listed.outcomes.overall_ctr
+        deviations = np.empty(len(listed.items))
+        on_trial = np.empty(len(listed.items), np.bool_)
         views = self.exposure.trial_views(mean)
         write_uncertainty(outcomes.rows.ravel(), listed.events, mean, views, deviations, on_trial)
         return outcomes, deviations, on_trial
@@ -232,8 +235,10 @@ class Retrieval:
         if self.state.hides:
             cells = (places >= 0).nonzero()
             is_barred[cells] |= self.hidden_mask(requests.users[cells[0]], pool.items[cells], pull)
-        counts, events = as_float64(pulled[ITEMS]), np.empty(places.size)
-        out, offsets = np.empty((4, places.size), np.int64), np.zeros(len(places) + 1, np.int64)
+        counts = as_float64(pulled[ITEMS])
+        events = np.empty(places.size)
+        out = np.empty((4, places.size), np.int64)
+        offsets = np.zeros(len(places) + 1, np.int64)
         n = list_eligible(pool.items, places, counts, is_barred.ravel(), out, offsets, events)
         return Candidates(
             *(out[0, :n], out[1, :n], out[2, :n], offsets, distinct, out[3, :n]),

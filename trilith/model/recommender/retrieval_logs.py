@@ -99,10 +99,8 @@ class UserItemLog(RetrievalLog):
         users = np.concatenate([batch.columns[name].fids[rows] for name in self.key_features])
         is_known = ~is_anonymous(users)
         rows = np.tile(rows, len(self.key_features))[is_known]
-        items, times_s = (
-            fids_to_values(batch.columns[self.item.name].fids[rows]),
-            batch.event_ts_us[rows],
-        )
+        items = fids_to_values(batch.columns[self.item.name].fids[rows])
+        times_s = batch.event_ts_us[rows]
         entries = history_entries(items, times_s // _US, np.ones(len(rows), np.float32))
         return StateUpdate(users[is_known], entries)
 

@@ -129,10 +129,8 @@ class Popular(CandidateSource):
         self, requests: Requests, listed: Candidates, proposed: None, out: F32
     ) -> SourceSupport:
         del proposed
-        shares, means = (
-            event_shares(listed.counts, listed.totals),
-            np.empty(out.shape[1], np.float32),
-        )
+        shares = event_shares(listed.counts, listed.totals)
+        means = np.empty(out.shape[1], np.float32)
         pairs = listed.places, listed.requests
         write_popularity(
             listed.counts.ravel(), shares.ravel(), *pairs, requests.now_s, out.ravel(), means
@@ -249,13 +247,15 @@ class Neighbors(CandidateSource):
         self, requests: Requests, listed: Candidates, proposed: tuple[F32, I32, F32, I64], out: F32
     ) -> SourceSupport:
         del requests
-        strengths, ages = np.empty(out.shape[1], np.float32), np.empty(out.shape[1], np.int64)
+        strengths = np.empty(out.shape[1], np.float32)
+        ages = np.empty(out.shape[1], np.int64)
         write_neighbor_inputs(*proposed, listed.cells, listed.requests, out, strengths, ages)
         return SourceSupport(strengths, ages)
 
     def _candidate_limits(self, requests: Requests, k: int) -> list[int]:
         """Return each request's number of candidates. It grows if some may prove to be items that the user had."""
-        least, spare = max(self._LIMIT, 2 * k), 0 if self.state.repeats else 2 * self._LIMIT
+        least = max(self._LIMIT, 2 * k)
+        spare = 0 if self.state.repeats else 2 * self._LIMIT
         return [least + min(forgotten, spare) for forgotten in requests.forgotten.tolist()]
 
 

@@ -57,7 +57,8 @@ class AddNeighbors(EntryRule):
     name, entry_width = "add neighbors", 3
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        flat, width = entries.reshape(-1), rows.shape[1]
+        flat = entries.reshape(-1)
+        width = rows.shape[1]
         merges.add_neighbors(
             as_uint32(rows), rows.reshape(-1), width, places, as_uint32(entries), flat
         )
@@ -83,7 +84,8 @@ class MoveHistories(AddToHistory):
     COUNT, REMOVE = 0, 1
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        words, given = rows.view(np.uint32), entries.view(np.uint32)
+        words = rows.view(np.uint32)
+        given = entries.view(np.uint32)
         counted, removed = (given[:, 2] == kind for kind in (self.COUNT, self.REMOVE))
         if removed.any():
             changed, at = np.unique(places[removed], return_inverse=True)
@@ -123,7 +125,8 @@ class KeepBest(EntryRule):
     may_fall = False
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        flat, width = as_float64(rows).reshape(-1), rows.shape[1] // 2
+        flat = as_float64(rows).reshape(-1)
+        width = rows.shape[1] // 2
         merges.keep_best(flat, width, places, as_float64(entries).reshape(-1), int(self.may_fall))
 
 

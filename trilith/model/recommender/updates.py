@@ -66,7 +66,8 @@ def compute_batch_changes(
     Each request has its user's history up to its event, and all other state from before the batch. An event of a
     placeholder user such as "undefined" counts only toward popularity. A reload only updates its user's history.
     """
-    state, weights = retrieval.state, batch.labels
+    state = retrieval.state
+    weights = batch.labels
     assert weights is not None  # noqa: S101  # it is a training batch
     identities = (items & np.uint64(IDENTITY_MASK)).astype(np.int64)
     times_s = batch.event_ts_us / _US
@@ -121,12 +122,11 @@ def _find_reloads(
     users, items, entries: Each event's row in `histories`, its item's identity, and its history entry.
     """
     order = np.lexsort((items, users))
-    users, items, words = (
-        users[order],
-        items[order],
-        entries.view(np.uint32)[order].astype(np.int64),
-    )
-    times_s, codes = words[:, 0], words[:, 2] >> WEIGHT_SHIFT
+    users = users[order]
+    items = items[order]
+    words = entries.view(np.uint32)[order].astype(np.int64)
+    times_s = words[:, 0]
+    codes = words[:, 2] >> WEIGHT_SHIFT
     is_first = (np.diff(users, prepend=-1) != 0) | (np.diff(items, prepend=-1) != 0)
     pairs = np.cumsum(is_first) - 1
     sizes = np.bincount(pairs)
@@ -163,7 +163,8 @@ def hidden_item_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64 | None, items: U64, pull: Pull
 ) -> LoginChanges:
     """Return the changes for a batch's events of negative weight, and for the hidden items that logins move."""
-    state, weights = replace(state, repeats=False), -np.asarray(batch.labels)
+    state = replace(state, repeats=False)
+    weights = -np.asarray(batch.labels)
     logins = LoginChanges(hidden_item_fids(users), {})
     if guests is not None:
         negated = replace(batch, labels=weights)
@@ -198,7 +199,8 @@ def _cooccurrence_updates(
 ) -> StateUpdate:
     """Return the entries for the lists of neighbors, and fill `earlier`. See find_pairs()."""
     most = 2 * len(users) * (AFTER + BEFORE)
-    lists, others = np.empty(most, np.int64), np.empty(most, np.int64)
+    lists = np.empty(most, np.int64)
+    others = np.empty(most, np.int64)
     added = np.empty(most, np.float32)
     count = find_pairs(
         *(as_uint32(histories), state.history_width, users, as_uint32(entries), weights),

@@ -84,7 +84,8 @@ class NearVectors(ValueSource):
         # The padding becomes an item too, whose vector is zero.
         items, places = distinct_ids(requests.items[:, :_LATEST_ITEMS] + 1)
         recent = history_weights(requests, _LATEST_ITEMS)[RECENT]
-        stored, count = self.vectors(np.maximum(items - 1, 0), pull), 2 * _DIRECTIONS * _HASHES
+        stored = self.vectors(np.maximum(items - 1, 0), pull)
+        count = 2 * _DIRECTIONS * _HASHES
         liked = np.empty((len(places), len(stored), LIKED_VALUES), np.float32)
         lists = np.empty((*liked.shape, 2), np.int64)
         for at, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
@@ -110,7 +111,8 @@ class NearVectors(ValueSource):
         out: F32,
     ) -> SourceSupport:
         of_histories, places, pull = proposed
-        weights, size = history_weights(requests, _LATEST_ITEMS), len(listed.items)
+        weights = history_weights(requests, _LATEST_ITEMS)
+        size = len(listed.items)
         cosines = out.reshape(len(of_histories), len(SPANS) + 1, size)
         totals = np.zeros((size, places.shape[1]), np.float32)
         for history, vectors, found in zip(

@@ -66,12 +66,14 @@ class Normaliser(InputStage):
         if not self._linear:
             return known, None
         if self._last is None or self._last[0] != known.tobytes():
-            quantiles, rows = known[:, 1:], np.isin(["", *self.names], self._linear)
+            quantiles = known[:, 1:]
+            rows = np.isin(["", *self.names], self._linear)
             mean = quantiles @ _MASSES[:, None]
             deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
             # If one gap spans nearly all of the range, the column is a flag or has a sentinel such as 999999.
             rows &= np.diff(quantiles).max(axis=1) < 0.95 * np.ptp(quantiles, axis=1)
-            knots, factors = known.copy(), np.ones(self._width, np.float32)
+            knots = known.copy()
+            factors = np.ones(self._width, np.float32)
             knots[rows, 1:] = (mean + deviation * _REACH * SCORES)[rows]
             factors[self._columns[rows[1:]]] = _REACH
             self._last = known.tobytes(), knots, factors
@@ -130,7 +132,8 @@ class BaseRate:
     """Converts a core's scores to logits that start at the observed mean label, or at `initial_bias`."""
 
     def __init__(self, loss: Loss, initial_bias: float | None) -> None:
-        self._loss, self._uses_observed_mean = loss, initial_bias is None
+        self._loss = loss
+        self._uses_observed_mean = initial_bias is None
         self.fixed = np.float32(initial_bias or 0)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -149,7 +152,8 @@ class BaseRate:
 
     def batch_logits(self, scores: F32, inputs: Inputs) -> F32:
         """Convert scores to logits in place. A heavily weighted first batch uses its own base rate."""
-        logits, sampling = self.logits(scores, inputs.dense), inputs.batch.sampling
+        logits = self.logits(scores, inputs.dense)
+        sampling = inputs.batch.sampling
         is_weighted = sampling is not None and sampling.correction == "weight"
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > 2
@@ -174,7 +178,8 @@ class BaseRate:
 
     def update(self, logits: F32, inputs: Inputs) -> Mapping[str, F32]:
         """Return a batch's update to the label statistics."""
-        batch, name = inputs.batch, self._loss.variable
+        batch = inputs.batch
+        name = self._loss.variable
         if not self._uses_observed_mean or batch.labels is None or not batch.size:
             return {}
         return {

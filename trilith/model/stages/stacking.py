@@ -169,7 +169,8 @@ class StackingStage(OutputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._stacking: Stacking = spec.options[STACKING]
-        spans, vectors = self.layout.dense_slices.items(), self.layout.vectors
+        spans = self.layout.dense_slices.items()
+        vectors = self.layout.vectors
         self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -197,7 +198,9 @@ class StackingStage(OutputStage):
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        numbers, labels, weights = batch.dense, batch.labels, batch.weights
+        numbers = batch.dense
+        labels = batch.labels
+        weights = batch.weights
         if (share := self._sample_share(batch, dense[self.variable])) < 1:
             from trilith.ps.optimizers.sampling import sample_by_error
 
@@ -208,7 +211,10 @@ class StackingStage(OutputStage):
             rows, counts = sample_by_error(loss, bound_logits(logits), share, key.tobytes())
             if not len(rows):  # all weights are 0
                 return {}
-            numbers, logits, labels, weights = numbers[rows], logits[rows], labels[rows], -counts
+            numbers = numbers[rows]
+            logits = logits[rows]
+            labels = labels[rows]
+            weights = -counts
         numbers = self._prepare_inputs(numbers, dense)
         return {self.variable: pack_examples(numbers, self._columns, logits, labels, weights)}
 
@@ -263,7 +269,8 @@ class NumericStackingStage(StackingStage):
 
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
-        self._loss, self._link = cast("NumericLoss", spec.loss), spec.loss.link
+        self._loss = cast("NumericLoss", spec.loss)
+        self._link = spec.loss.link
         # The regression also fits the slopes of the numbers. Otherwise, it would make up for a core that is still
         # learning them, and overshoot once the core has.
         given = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
@@ -307,10 +314,8 @@ class NumericStackingStage(StackingStage):
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         # Statistics that include the batch bound its relative labels, even if all earlier labels were equal.
         known = self._loss.updated_stats(batch.labels, dense[self._loss.variable])
-        scores, labels = (
-            self._logits_to_scores(logits, known),
-            self._loss.normalize_labels(batch.labels, known),
-        )
+        scores = self._logits_to_scores(logits, known)
+        labels = self._loss.normalize_labels(batch.labels, known)
         scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
         # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
         excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
@@ -322,7 +327,8 @@ class NumericStackingStage(StackingStage):
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         known = given.dense[self._loss.variable]
-        base, unit = self._loss.base_logit(known.item(1)), self._loss.logit_per_unit_score(known)
+        base = self._loss.base_logit(known.item(1))
+        unit = self._loss.logit_per_unit_score(known)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
         given = given._replace(numbers=self._normaliser.to_onnx(given.numbers, given.dense))
         corrected = super().to_onnx(scores, given).scaled(unit, base)

@@ -127,8 +127,11 @@ class LabelStage(OutputStage):
     """Runs an output stage on one label of a multi-task model, with the variable `STAGE:LABEL`."""
 
     def __init__(self, stage: OutputStage, labels: Sequence[str], label: str) -> None:
-        self._stage, self._label_index, self._width = stage, labels.index(label), len(labels)
-        self.name, self.layout = stage.name, stage.layout
+        self._stage = stage
+        self._label_index = labels.index(label)
+        self._width = len(labels)
+        self.name = stage.name
+        self.layout = stage.layout
         self.variable = stage.variable = f"{stage.name}:{label}"
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:

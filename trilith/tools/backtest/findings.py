@@ -138,7 +138,8 @@ def _decide_verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, 
 
 
 def _build_notes(result: Backtest) -> list[str]:
-    schedule, notes = result.schedule, [] if result.has_delay else [_OPTIMISTIC]
+    schedule = result.schedule
+    notes = [] if result.has_delay else [_OPTIMISTIC]
     if len(schedule.periods) < schedule.usable:
         notes.append(
             f"{len(schedule.periods)} of {schedule.usable:,} periods were scored; --max-periods sets the "

@@ -59,11 +59,13 @@ class BaseRate:
     is_incremental = False
 
     def __init__(self, log: ReplayedLog, *, of_numbers: bool) -> None:
-        self._log, self._is_regression = log, of_numbers
+        self._log = log
+        self._is_regression = of_numbers
         self.mean = 0.0
 
     def retrain(self, known: I64) -> None:
-        labels, weights = self._log.labels, self._log.weights
+        labels = self._log.labels
+        weights = self._log.weights
         known = known[~np.isnan(labels[known])]
         counts = np.ones(len(known)) if weights is None else weights[known].astype(np.float64)
         # For a binary label, add one pseudo-example with the label 0.5, so that the rate is never exactly 0 or 1.
@@ -83,7 +85,9 @@ class WarmStart:
     def __init__(
         self, plan: ModelSpec, log: ReplayedLog, clock: Clock, between_batches: Callable[[], None]
     ) -> None:
-        self._plan, self._log, self._clock = plan, log, clock
+        self._plan = plan
+        self._log = log
+        self._clock = clock
         self._between_batches = between_batches
         self._model = plan.make_model()
         self._lookups = LookupBuilder(plan.examples.features.layout.tables)
@@ -108,7 +112,8 @@ class WarmStart:
         plan = self._plan
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
         parts = ModelParts(plan.examples.features.layout, plan.shards)
-        settings, stages = TrainingSettings(grain=plan.train.grain), StageTimer(self._clock)
+        settings = TrainingSettings(grain=plan.train.grain)
+        stages = StageTimer(self._clock)
         self._learners = LearnerFactory(plan.make_model(), parts, settings, stages)
         self._learner = self._learners.make_learner(self._client)
         self._known_count = self._offset = 0
@@ -129,7 +134,8 @@ class WarmStart:
         size = self._plan.train.batch_size
         for chunk in iter_chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
             batch = select_rows(self._log.examples, chunk)
-            begin, self._offset = self._offset, self._offset + batch.size
+            begin = self._offset
+            self._offset = self._offset + batch.size
             columns = pa.RecordBatch.from_arrays([arrow_array(chunk)], ["row"])
             rows_read = EventChunk.from_rows("log", begin, columns)
             records = MicroBatch.from_chunk(rows_read, batch.event_ts_us, begin)

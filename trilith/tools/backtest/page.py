@@ -30,12 +30,11 @@ def backtest_table(found: BacktestFindings) -> DataTable:
     has_auc = found.methods[0].auc is not None
     rows = []
     for method in found.methods:
-        loss, auc = formatting.format_metric(method.loss), formatting.format_metric(method.auc)
+        loss = formatting.format_metric(method.loss)
+        auc = formatting.format_metric(method.auc)
         if (apart := method.against_online) is not None:
-            loss, auc = (
-                f"{loss} {format_difference(apart.loss)}",
-                f"{auc} {format_difference(apart.auc)}",
-            )
+            loss = f"{loss} {format_difference(apart.loss)}"
+            auc = f"{auc} {format_difference(apart.auc)}"
         cpu = formatting.format_seconds(method.cpu_s_per_period)
         rows.append((method.name, loss, *[auc] * has_auc, cpu))
     return DataTable(
@@ -89,7 +88,8 @@ def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> l
     """Plot each method against online training over time, unless there is only one period."""
     if len(found.periods_us) < 2:
         return []
-    xs, online = [begin_us / 1e6 for begin_us in found.periods_us], found.methods[0]
+    xs = [begin_us / 1e6 for begin_us in found.periods_us]
+    online = found.methods[0]
     series = []
     for color, method in enumerate(models):
         pairs = zip(method.loss_by_period, online.loss_by_period, strict=True)

@@ -79,7 +79,8 @@ class _ExampleSpill:
     """Appends each array of the examples to a file of its own."""
 
     def __init__(self, folder: Path, show: Callable[[str], None]) -> None:
-        self._folder, self._show = folder, show
+        self._folder = folder
+        self._show = show
         self._waiting: list[tuple[Batch, I64, I64]] = []
         self._partitions: dict[str, int] = {}
         self._examples = self._written = 0
@@ -93,7 +94,8 @@ class _ExampleSpill:
         """Record a trained batch. Runs in the worker's thread."""
         if not batch.size:
             return
-        now_s, known_us = thread_cpu_s(), batch.event_ts_us
+        now_s = thread_cpu_s()
+        known_us = batch.event_ts_us
         self._cpu_s = now_s - self._writing_s
         if KNOWN in records.columns.schema.names:
             known_us = np.maximum(known_us, delay_column(records.columns, KNOWN))
@@ -147,7 +149,8 @@ class _ExampleSpill:
             if (values := getattr(batch, name)) is not None:
                 self._append_array(name, values)
         for number, column in enumerate(batch.columns.values()):
-            fids, offsets = f"fids-{number}", f"offsets-{number}"
+            fids = f"fids-{number}"
+            offsets = f"offsets-{number}"
             if column.offsets is not None and offsets not in self._rows:
                 self._append_array(offsets, np.arange(self._written + 1))  # one ID each, so far
             if offsets in self._rows:

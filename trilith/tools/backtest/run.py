@@ -132,10 +132,8 @@ def run_backtest(
             log.examples.event_ts_us, log.known_us, log.behind_us, every_s, max_periods
         )
         # Compile the kernels first, so that no method is charged for that.
-        few, unused = (
-            planned.periods[0].known[:LEAST_LABELS],
-            WarmStart(plan, log, clock, lambda: None),
-        )
+        few = planned.periods[0].known[:LEAST_LABELS]
+        unused = WarmStart(plan, log, clock, lambda: None)
         unused.retrain(few)
         unused.predict(few)
         methods: list[RetrainingMethod] = [
@@ -194,7 +192,8 @@ def _run_period(
 ) -> _PeriodResult:
     began_s = thread_cpu_s()
     method.retrain(period.known)
-    trained_s, predictions = thread_cpu_s(), []
+    trained_s = thread_cpu_s()
+    predictions = []
     for rows in iter_chunks(period.scored):
         predictions.append(method.predict(rows))
         between_batches()
@@ -221,9 +220,12 @@ def _sum_method_losses(
     def new_sums() -> BlockSums:
         return BlockSums(of_numbers=of_numbers, on_full=lambda _: None)
 
-    total, losses, place = new_sums(), [], 0
+    total = new_sums()
+    losses = []
+    place = 0
     for period, predicted in zip(done.periods, predictions, strict=True):
-        rows, own = period.scored, new_sums()
+        rows = period.scored
+        own = new_sums()
         weights = None if log.weights is None else log.weights[rows]
         examples = predicted, log.labels[rows], log.examples.event_ts_us[rows], weights
         total.add(place + np.arange(len(rows)), *examples)

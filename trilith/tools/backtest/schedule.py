@@ -73,7 +73,8 @@ def build_schedule(
     max_periods: If more periods can be scored, one is drawn from each of this many equal parts of the log.
     """
     by_event, by_arrival = (np.argsort(times, kind="stable") for times in (event_us, known_us))
-    events, arrivals = event_us[by_event], known_us[by_arrival]
+    events = event_us[by_event]
+    arrivals = known_us[by_arrival]
     for length_s in DEFAULT_PERIODS_S if every_s is None else (every_s,):
         length_us = round(length_s * _US)
         numbers, firsts = np.unique((events - events[0]) // length_us, return_index=True)
@@ -105,7 +106,8 @@ def build_schedule(
 def _stratified_sample(values: I64, most: int) -> list[int]:
     """Draw one value from each of `most` equal parts. A fixed stride could always hit the same weekday."""
     parts = min(most, len(values))
-    cuts, random = np.arange(parts + 1) * len(values) // parts, np.random.default_rng(0)
+    cuts = np.arange(parts + 1) * len(values) // parts
+    random = np.random.default_rng(0)
     return [int(values[random.integers(begin, end)]) for begin, end in pairwise(cuts)]
 
 

@@ -57,10 +57,13 @@ class BoostedTrees:
         log: ReplayedLog,
         between_trees: Callable[[], None],
     ) -> None:
-        of_numbers, statistics = plan.train.metrics.of_numbers, plan.examples.features.statistics
+        of_numbers = plan.train.metrics.of_numbers
+        statistics = plan.examples.features.statistics
         keys = () if statistics is None else statistics.counted
         self._counted = {key.of[0] for key in keys if len(key.of) == 1}
-        self._lightgbm, self._log, self._is_regression = lightgbm, log, of_numbers
+        self._lightgbm = lightgbm
+        self._log = log
+        self._is_regression = of_numbers
         self._callbacks = [lambda _: between_trees()]
         self._base_rate = BaseRate(log, of_numbers=of_numbers)
         # The sorted IDs of each feature that the trees can distinguish.
@@ -68,7 +71,8 @@ class BoostedTrees:
         self._booster: Any = None
 
     def retrain(self, known: I64) -> None:
-        log, lightgbm = self._log, self._lightgbm
+        log = self._log
+        lightgbm = self._lightgbm
         rows = known[~np.isnan(log.labels[known])][-MOST_EXAMPLES:]
         self._base_rate.retrain(rows)
         self._booster, cut = None, int(len(rows) * (1 - _HELD_OUT))
@@ -112,10 +116,12 @@ class BoostedTrees:
 
     def _features(self, rows: I64) -> F32:
         """Return the categories, the counts of IDs in lists, and the numbers, as float32[n, columns]."""
-        categories, counts = [], []
+        categories = []
+        counts = []
         for name, ids in self._ids.items():
             column = self._log.examples.columns[name].take(rows)
-            is_listed, places = np.isin(column.fids, ids), np.searchsorted(ids, column.fids)
+            is_listed = np.isin(column.fids, ids)
+            places = np.searchsorted(ids, column.fids)
             if column.offsets is None:
                 categories.append(np.where(is_listed, places, np.nan))
             else:

@@ -118,7 +118,9 @@ class BlockSums:
             self._add_examples(
                 places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], own
             )
-            places, predictions, labels = places[cut:], predictions[cut:], labels[cut:]
+            places = places[cut:]
+            predictions = predictions[cut:]
+            labels = labels[cut:]
             event_ts_us = event_ts_us[cut:]
             weights = None if weights is None else weights[cut:]
             if len(places):
@@ -154,18 +156,22 @@ class BlockSums:
         scores: Any
         truth: Any
         if self._of_numbers:
-            scores, truth = predictions.astype(np.float64), labels.astype(np.float64)
+            scores = predictions.astype(np.float64)
+            truth = labels.astype(np.float64)
             good = np.isfinite(scores) & np.isfinite(truth)
         else:
-            scores, truth = clipped_logits(predictions), labels == 1.0
+            scores = clipped_logits(predictions)
+            truth = labels == 1.0
             good = ~np.isnan(scores) & (truth | (labels == 0.0))
         units = None if weights is None else to_fixed_point_weights(weights)
         if units is not None:
             good &= units > 0
         rows = places // self._records
         if not good.all():
-            scores, truth = scores[good], truth[good]
-            rows, event_ts_us = rows[good], event_ts_us[good]
+            scores = scores[good]
+            truth = truth[good]
+            rows = rows[good]
+            event_ts_us = event_ts_us[good]
             units = None if units is None else units[good]
         self._sums.add(scores, truth, rows, units)
         np.maximum.at(self._until_us, rows, event_ts_us)

@@ -177,7 +177,8 @@ def _load_variant(trial: JobVariant) -> LoadedJob:
 
 def make_comparable(job: LoadedJob, use: str) -> tuple[LoadedJob, list[str]]:
     """Return a job without its live stream and warm start, and the warnings for this use. Raises JobFileError."""
-    settings, document = job.settings, job.document.with_value(("stages",), None)
+    settings = job.settings
+    document = job.document.with_value(("stages",), None)
     if settings.stages is not None:
         settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
         document = document.with_value(("source",), job.document.value_at(("stages", "history")))

@@ -44,7 +44,8 @@ class EarlyStopping:
             return []
         latest = {number: blocks.slice(BLOCKS // 2, BLOCKS) for number, blocks in models.items()}
         best = min(latest, key=lambda number: (mean_loss(latest[number]), number))
-        before, self._gaps = self._gaps, {}
+        before = self._gaps
+        self._gaps = {}
         level = 1.0 - 2 * _RISK / (len(models) - 1)
         for number, blocks in latest.items():
             apart = loss_difference(blocks, latest[best], level=level)

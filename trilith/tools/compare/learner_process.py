@@ -131,7 +131,8 @@ class _TrialRunner:
             self._channel.send(response)
 
     def _train_trials(self) -> dict[int, TrialOutcome]:
-        clock, trials = SystemClock(), self._task.trials
+        clock = SystemClock()
+        trials = self._task.trials
         streams = {}
         for number, received in self._received.items():
             plans = [trial.plan for trial in trials if trial.stream == number]

@@ -76,7 +76,8 @@ class LearnerProcesses:
         try:
             for part in self._parts:
                 part.start(hashed=hashed)
-            reported_s, is_halted = clock.monotonic_s(), False
+            reported_s = clock.monotonic_s()
+            is_halted = False
             while not all(part.has_ended for part in self._parts):
                 if stop.is_set() and not is_halted:
                     is_halted = True
@@ -226,9 +227,11 @@ class _LearnerProcess:
             case ProgressReport(trials):
                 self.looks.update(trials)
             case Finished(learned):
-                self.learned, self.has_ended = learned, True
+                self.learned = learned
+                self.has_ended = True
             case TrialsFailed(error):
-                self._error, self.has_ended = error, True
+                self._error = error
+                self.has_ended = True
 
     def _send_batches(self, opened: Opened) -> None:
         """Send training batches to the process, waiting whenever too many are unacknowledged."""

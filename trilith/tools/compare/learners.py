@@ -88,7 +88,8 @@ def run_trials(
     with ExitStack() as stack:
         learners: dict[int, _Learner] = {}
         for trial in trials:
-            follower, followers[trial.stream] = followers[trial.stream], followers[trial.stream] + 1
+            follower = followers[trial.stream]
+            followers[trial.stream] = followers[trial.stream] + 1
             learner = _Learner(
                 trial, clock, streams[trial.stream], follower, stops[trial.number], judge
             )
@@ -118,8 +119,11 @@ class _Learner:
         stop: threading.Event,
         judge: TrialMonitor,
     ) -> None:
-        self._trial, self._stop, self._judge = trial, stop, judge
-        self._shared, self._follower = shared, follower
+        self._trial = trial
+        self._stop = stop
+        self._judge = judge
+        self._shared = shared
+        self._follower = follower
         number, plan = trial.number, trial.plan
         self._sums = BlockSums(
             of_numbers=plan.train.metrics.of_numbers or plan.train.metrics.is_ranked,
@@ -194,20 +198,25 @@ class _Learner:
         self._training_s = thread_cpu_s()
         if batch.labels is None or not batch.size or pass_number(records.partitions[0]) > 0:
             return
-        labels, weights = batch.labels, batch.example_counts(batch.labels)
+        labels = batch.labels
+        weights = batch.example_counts(batch.labels)
         if labels.ndim > 1:
-            labels, predictions = labels[:, 0], predictions[:, 0]
+            labels = labels[:, 0]
+            predictions = predictions[:, 0]
         if self._trial.plan.train.metrics.is_ranked:
             # The blocks sum squared errors, which these values turn into the ranking errors.
             errors = ranking_errors(predictions, labels, records.slate_starts)
-            predictions, labels = np.sqrt(errors, dtype=np.float32), np.zeros_like(labels)
+            predictions = np.sqrt(errors, dtype=np.float32)
+            labels = np.zeros_like(labels)
         self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
         self._waiting += batch.size
         if self._waiting >= _COUNTED_TOGETHER:
             self._flush_predictions()
 
     def _flush_predictions(self) -> None:
-        waiting, self._uncounted, self._waiting = self._uncounted, [], 0
+        waiting = self._uncounted
+        self._uncounted = []
+        self._waiting = 0
         if waiting:
             places, predictions, labels, event_ts_us, weights = zip(*waiting, strict=True)
             self._sums.add(

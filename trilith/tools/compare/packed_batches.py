@@ -56,7 +56,9 @@ def pack_batch(
 
     Keeps the record `columns` (all columns if one is missing), and those of `optional` that exist.
     """
-    records, batch, lookups = prepared.records, prepared.batch, prepared.lookups
+    records = prepared.records
+    batch = prepared.batch
+    lookups = prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
     weighted = {name: c for name, c in batch.columns.items() if c.weights is not None}
     return PackedBatch(
@@ -93,7 +95,9 @@ def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     The batch's records have only the columns that pack_batch() kept, or their stream positions if it kept none.
     """
     prepared = packed.prepared
-    batch, records, lookups = prepared.batch, prepared.records, packed.lookups
+    batch = prepared.batch
+    records = prepared.records
+    lookups = packed.lookups
     columns: dict[str, FidColumn] = {}
     begin = 0
     for name in packed.features:

@@ -29,7 +29,8 @@ _BLOCKS_A_POINT = 4
 
 def comparison_page(title: str, contenders: Sequence[TrialResult], found: Findings) -> Page:
     """Build the report page. `title` describes the trials and the data."""
-    best, loss = found.best, found.loss_name
+    best = found.best
+    loss = found.loss_name
     return Page(
         title="Comparison",
         subtitle=title,

@@ -109,7 +109,8 @@ def _jackknife_aucs(blocks: LossBlocks) -> F64:
     if blocks.histograms is None:
         return np.full(len(blocks) + 1, np.nan)
     counts = leave_one_out_sums(blocks.histograms.astype(np.float64))
-    negatives, positives = counts[:, 0], counts[:, 1]
+    negatives = counts[:, 0]
+    positives = counts[:, 1]
     below = np.cumsum(negatives, axis=1) - 0.5 * negatives
     pairs = negatives.sum(axis=1) * positives.sum(axis=1)
     with np.errstate(divide="ignore", invalid="ignore"):

@@ -27,7 +27,9 @@ class ComparisonProgress:
         clock: Clock,
         every_s: float,
     ) -> None:
-        self._show, self._notify, self._clock = show, notify, clock
+        self._show = show
+        self._notify = notify
+        self._clock = clock
         self._every_s = every_s
         self._began_s = self._reported_s = clock.monotonic_s()
         self._has_warned = False

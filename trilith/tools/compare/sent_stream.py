@@ -40,7 +40,9 @@ class SentStream:
     def __init__(
         self, number: int, stream: SharedTrialStream, clock: Clock, *, followers: int
     ) -> None:
-        self._number, self._stream, self._clock = number, stream, clock
+        self._number = number
+        self._stream = stream
+        self._clock = clock
         self._open_lock = threading.Lock()
         self._opened: Opened | None = None
         batch_size = stream.plan.train.batch_size
@@ -76,7 +78,8 @@ class SentStream:
         opened = self._opened
         assert opened is not None  # noqa: S101  # iter_for_follower() has set it
         plan = self._stream.plan
-        columns, served = plan.train.metrics.columns, plan.examples.features.served_value_columns
+        columns = plan.train.metrics.columns
+        served = plan.examples.features.served_value_columns
         request = StreamRequest(
             opened.partitions, opened.states, is_over=lambda: self._shared.is_finished
         )
@@ -99,7 +102,8 @@ def iter_groups(items: Iterator[T], most: int) -> Iterator[list[T]]:
         except StopIteration:
             has_ended = True
         except Exception as failure:  # noqa: BLE001  raised below
-            error, has_ended = failure, True
+            error = failure
+            has_ended = True
         if group:
             yield group
     if error is not None:

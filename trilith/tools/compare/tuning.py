@@ -68,7 +68,8 @@ def tune(
         warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
         sampler = optuna.samplers.TPESampler(seed=seed, multivariate=True, constant_liar=True)
     study = optuna.create_study(sampler=sampler)
-    began_s, longest_s = clock.monotonic_s(), 0.0
+    began_s = clock.monotonic_s()
+    longest_s = 0.0
     found: list[SearchTrial] = []
     left = budget.trials
     while left > 0:

@@ -142,7 +142,8 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
         encoded: Any = pa.chunked_array(requests).combine_chunks().dictionary_encode()
         request = encoded.indices.fill_null(-1).to_numpy()
     corrects = (values[CORRECTS] == 1) & (REQUEST in known)
-    rewards, notes = values[columns.reward], []
+    rewards = values[columns.reward]
+    notes = []
     if (is_final := np.concatenate(finals)).any():
         # A deferred label has no record if nothing happened, so it is 0 once its window has ended.
         has_ended = np.concatenate(has_reward) & (values[TIME] <= values[TIME][is_final].max())
@@ -150,7 +151,8 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
         corrects |= is_final
     binary, encoding = binary_labels(pa.array(rewards))
     if encoding not in (None, USUAL_ENCODING) and (np.isnan(binary) == np.isnan(rewards)).all():
-        rewards, notes = binary, [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
+        rewards = binary
+        notes = [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
     values[columns.reward] = _apply_reward_corrections(rewards, np.concatenate(keys), corrects)
     firsts = {name: values[name][~corrects] for name in columns.numeric_columns}
     if (columns.predicted, columns.expected) == SERVED_SCORES:
@@ -186,7 +188,9 @@ def _build_choices(
     n = len(request)
     place = np.arange(n) if columns.place is None else values[columns.place]
     order = np.lexsort((place, request))
-    request, place, planned = request[order], place[order], planned[order]
+    request = request[order]
+    place = place[order]
+    planned = planned[order]
     values = {name: column[order] for name, column in values.items()}
     propensity = values[columns.propensity]
     usable: Bool = (request >= 0) & (propensity > 0) & (propensity <= 1)

@@ -81,7 +81,8 @@ def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     width = NormalDist().inv_cdf((1 + confidence) / 2) / np.sqrt(count)
 
     def mean_with_interval(values: F64) -> Estimate:
-        value, margin = float(values.mean()), float(values.std(ddof=1) * width)
+        value = float(values.mean())
+        margin = float(values.std(ddof=1) * width)
         return Estimate(value, value - margin, value + margin)
 
     places = np.arange(len(weights)) - starts[log.requests]
@@ -112,7 +113,8 @@ def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
 
 def _miscalibration_warning(weights: F64) -> str | None:
     """Return a warning if one position's importance weights do not average 1, as they do in a valid log."""
-    mean, error = weights.mean(), weights.std(ddof=1) / np.sqrt(len(weights))
+    mean = weights.mean()
+    error = weights.std(ddof=1) / np.sqrt(len(weights))
     if abs(mean - 1) <= max(_WEIGHT_TOLERANCE, _WEIGHT_ERRORS * error):
         return None
     unlogged = ", and that the logging policy explored all choices of the target policy"
@@ -124,7 +126,8 @@ def _miscalibration_warning(weights: F64) -> str | None:
 
 def _cumulative_products(ratios: F64, requests: I64, starts: I64) -> tuple[F64, F64]:
     """Return the cumulative product of each request's ratios, including and excluding each position."""
-    weights, above = ratios.copy(), np.ones(len(ratios))
+    weights = ratios.copy()
+    above = np.ones(len(ratios))
     places = np.arange(len(ratios)) - starts[requests]
     for place in range(1, int(places.max()) + 1):
         at = np.flatnonzero(places == place)

@@ -75,7 +75,8 @@ class CatalogDrafter(RecommenderDrafter):
 
     def item_column(self, *, is_certain: bool = False) -> ColumnProfile | None:
         """Return the ID column if the data is a list of items. `is_certain` says that it is no log."""
-        options, free = self._options, [*filter(may_be_id, self._unused_columns([]))]
+        options = self._options
+        free = [*filter(may_be_id, self._unused_columns([]))]
         if options.item is not None:
             item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
         elif len(self._columns) == 1:
@@ -194,7 +195,8 @@ class CatalogDrafter(RecommenderDrafter):
 
     def _arrange_rows(self, item: str, logged: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
         """Profile the rows as the job will read them. Return `catalog_rows`, and the columns that link variants."""
-        export, options = self._export, self._options
+        export = self._export
+        options = self._options
         keys: dict[str, Any] = {"export": export.name}
         for key, pairs in ("hidden", options.hidden), ("sold_out", options.sold_out):
             for name, _, value in (pair.partition("=") for pair in pairs):
@@ -277,7 +279,8 @@ class CatalogDrafter(RecommenderDrafter):
         self, column: ColumnProfile, visitors: I64, item: ColumnProfile
     ) -> str | None:
         del visitors
-        model, values = self._sections["model"], column.values[:200]
+        model = self._sections["model"]
+        values = column.values[:200]
         if column.name in {*FEED_COLUMNS, *map(model.get, ("user", "guest", "event"))}:
             return "a feed reserves this name; rename the column to use it"
         if len(formats := date_formats(column)) > 1 and self._options.time_format not in formats:
@@ -314,7 +317,8 @@ def _id_rank(column: ColumnProfile) -> int:
     if not column.words:
         return 0
     certain, likely = (best_column_by_name([column], [words]) for words in ROLES["item"])
-    last, is_distinct = column.english_words[-1], _is_distinct(column)
+    last = column.english_words[-1]
+    is_distinct = _is_distinct(column)
     is_id = last in ID_ENDINGS | {"slug", "ref", "reference", "tconst"}
     is_id |= last.endswith("id") and not last.endswith(("valid", "paid"))
     is_short = max(map(len, column.values[:200])) < 300

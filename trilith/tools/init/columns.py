@@ -281,7 +281,9 @@ def effect_size(groups: I64, target: F64) -> tuple[float, float]:
     """
     codes = np.unique(groups, return_inverse=True)[1]
     counts = np.bincount(codes)
-    n, k, total = len(target), len(counts), float(target.var()) if len(target) else 0.0
+    n = len(target)
+    k = len(counts)
+    total = float(target.var()) if len(target) else 0.0
     if k < 2 or n <= k or total == 0:
         return 0.0, 0.0
     within = float(((target - (np.bincount(codes, target) / counts)[codes]) ** 2).sum())

@@ -98,7 +98,8 @@ def draft_job(path: str, options: Options) -> Draft:
             if (draft := _draft_one_table(tables, options)).label is None:
                 return _note_unused(draft, tables)
     sample = sample_data(path, options.source)
-    columns, item = sample.columns, None
+    columns = sample.columns
+    item = None
     if may_be_feed:
         lister = CatalogDrafter(sample, options)
         with suppress(InitError):  # the other drafters report an unknown column
@@ -193,7 +194,8 @@ class _LabelDrafter(Drafter):
 
     def _add_weight(self) -> None:
         """Make a column the weight if it is given or counts the examples, so that it is no feature."""
-        options, label = self._options, self._label
+        options = self._options
+        label = self._label
         if options.weight is not None:
             found = [self._columns[self._find_column(options.weight, "--weight")]]
         else:
@@ -223,7 +225,8 @@ class _LabelDrafter(Drafter):
         ]
 
     def _set_weight(self, column: ColumnProfile, *, is_counted: bool) -> None:
-        name, numbers = column.name, column.numbers
+        name = column.name
+        numbers = column.numbers
         if self._options.online:
             raise InitError(
                 "the examples of a closed loop have no weights; leave out --weight or --online"
@@ -239,7 +242,8 @@ class _LabelDrafter(Drafter):
         self._set_max_unusable(1 - float((numbers >= 0).mean()), "weight")
 
     def _infer_features(self, time: TimeColumn | None) -> list[Feature]:
-        options, label = self._options, self._label
+        options = self._options
+        label = self._label
         kinds = self._kinds
         kept = set(self._kept)
         if options.item is not None and not label.explode:
@@ -250,7 +254,8 @@ class _LabelDrafter(Drafter):
         classes = {*label.column.values} if label.column.numbers is None else set()
         weight = self._sections.get("weight", {}).get("column")
         used = {label.column.name, time and time.column.name, weight}
-        features, blanks = [], set[str]()
+        features = []
+        blanks = set[str]()
         # The user comes first, because statistics take the first context feature for the user.
         for column in sorted(self._columns.values(), key=lambda c: not c.has_name_in(USER_WORDS)):
             name = column.name
@@ -303,7 +308,8 @@ class _LabelDrafter(Drafter):
     def _exclusion_reason(
         self, column: ColumnProfile, time: TimeColumn | None
     ) -> ExcludedColumn | None:
-        name, times = column.name, self._times.get(column.name)
+        name = column.name
+        times = self._times.get(column.name)
         if self._label.explode.get("columns", {}).get(name, name) != name:
             return ExcludedColumn(name, "explode uses this name for the shown item")
         useless = uselessness_reason(column, is_complete=self._sample.is_complete)
@@ -336,15 +342,20 @@ class _LabelDrafter(Drafter):
         if self._label.explode and is_timed and is_large:
             self._sections["statistics"] = "auto"
             self._reasons["statistics"] = "recent views and clicks help to rank a slate"
-            kind, reason = "deepfm", "hidden layers combine statistics"
+            kind = "deepfm"
+            reason = "hidden layers combine statistics"
         elif LOSSES.get((self._label.section or {}).get("loss", ""), LOGISTIC).of_numbers:
-            kind, reason = "fm", "with pair counts, it learns curves and interactions in one pass"
+            kind = "fm"
+            reason = "with pair counts, it learns curves and interactions in one pass"
         elif dense and is_large:
-            kind, reason = "deepfm", "hidden layers combine numeric features"
+            kind = "deepfm"
+            reason = "hidden layers combine numeric features"
         elif len(features) - dense > 1:
-            kind, reason = "fm", "a factorization machine learns which IDs go together"
+            kind = "fm"
+            reason = "a factorization machine learns which IDs go together"
         else:
-            kind, reason = "logistic", "there are no pairs of IDs to combine"
+            kind = "logistic"
+            reason = "there are no pairs of IDs to combine"
         self._sections["model"] = {"kind": self._options.model or kind}
         self._reasons["model"] = "as given" if self._options.model else reason
 

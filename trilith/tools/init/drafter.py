@@ -123,7 +123,9 @@ class Drafter:
     """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
 
     def __init__(self, sample: Sample, options: Options) -> None:
-        self._sample, self._columns, self._options = sample, sample.columns, options
+        self._sample = sample
+        self._columns = sample.columns
+        self._options = options
         self._sections: dict[str, Any] = {"source": dict(sample.source)}
         self._reasons: dict[str, str] = {}
         self._train: dict[str, Any] = {}
@@ -156,7 +158,8 @@ class Drafter:
         )
 
     def _select_event_time(self) -> TimeColumn | None:
-        name, form = self._options.time, self._options.time_format
+        name = self._options.time
+        form = self._options.time_format
         # A closed loop needs even a constant date, which separates its history from the live events.
         is_complete = self._sample.is_complete and not self._options.online
         problems = {

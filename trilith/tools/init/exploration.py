@@ -25,7 +25,9 @@ _FEWEST_REPEATS = 20
 def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
     """Return a closed loop with a label that shows `places` items. It is a bandit, if the model and features allow."""
     assert draft.label is not None  # noqa: S101  # a recommender logs no impressions
-    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
+    sections = dict(draft.sections)
+    reasons = dict(draft.reasons)
+    notes = list(draft.notes)
     serve = sections["serve"] = dict(sections["serve"])
     serve["impressions"] = serve["impressions"] | {"top": places}
     reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
@@ -57,7 +59,8 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
 
 def request_body(draft: Draft) -> dict[str, Any]:
     """Return the outline of a Predict request for a result of add_exploration()."""
-    serve, item = draft.sections["serve"], draft.item or "COLUMN"
+    serve = draft.sections["serve"]
+    item = draft.item or "COLUMN"
     body = {
         "context": {"COLUMN": "VALUE"},
         "candidates": [{item: "A"}, {item: "B"}],
@@ -86,7 +89,8 @@ def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
 
 
 def _is_item_feature(feature: Feature, draft: Draft) -> bool:
-    name, columns = feature.column, draft.sample.columns
+    name = feature.column
+    columns = draft.sample.columns
     if "in_requests" in feature.entry:
         return False
     if draft.label is not None and draft.label.explode:
@@ -96,7 +100,8 @@ def _is_item_feature(feature: Feature, draft: Draft) -> bool:
 
 def is_item_attribute(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether the records show that a column has about one value for each item."""
-    values, items = column.codes, item.codes
+    values = column.codes
+    items = item.codes
     if column.is_typed_list:
         values = np.unique([str(values) for values in column.lists], return_inverse=True)[1]
     _, firsts, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)

@@ -78,7 +78,8 @@ def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | Non
         return "it holds objects"
     if column.is_typed_list:
         return None if any(column.lists) else "it has no plain values"
-    count, distinct = int(column.present.sum()), len(column.values)
+    count = int(column.present.sum())
+    distinct = len(column.values)
     if pt.is_binary(column.column.type) and 2 * count < len(column.column.drop_null()):
         return "it holds bytes that are not text"
     if not distinct:

@@ -47,7 +47,8 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
 def _are_hashes(values: F64) -> bool:
     """Return whether distinct integers lie far apart, evenly from 0 on, and without a common unit."""
     sizes = np.sort(np.abs(values))
-    count, largest = len(sizes), sizes[-1]
+    count = len(sizes)
+    largest = sizes[-1]
     if largest < (EXACT if count < 20 else 50 * count) or not (sizes % 10).any():
         return False
     distance = np.abs(sizes / largest - np.arange(1, count + 1) / count).max()
@@ -63,7 +64,8 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
     residuals = rank_labels(labels[known])
     residuals = residuals - residuals.mean()
     # Each value is one observation, so that a frequent ID cannot pass for a trend.
-    scale, ranks = np.sqrt(counts), (counts.cumsum() - counts / 2) / len(codes) - 0.5
+    scale = np.sqrt(counts)
+    ranks = (counts.cumsum() - counts / 2) / len(codes) - 0.5
     effects = np.bincount(codes, residuals) / scale
     trend = max(abs(_z_score(effects, ranks)), _z_score(effects[1:], effects[:-1]))
     powers = np.vander(ranks, min(2 + len(counts) // 6, 6))

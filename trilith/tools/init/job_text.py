@@ -109,7 +109,8 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
         "serve": "add random_share: 0.05 to measure the lift over random",
         "events": "impressions, feedback and examples",
     }
-    data, notes = draft.sections["source"], list(draft.notes)
+    data = draft.sections["source"]
+    notes = list(draft.notes)
     draft = replace(draft, sections=sections, reasons=reasons, notes=notes)
     if draft.newest_us is not None and "explode" not in sections:
         # The history ends before `until`, so the default would skip the events at its newest time.
@@ -121,7 +122,8 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
             notes.append("some records are dated in the future, and will be skipped")
     if draft.label is None:
         return _make_online_recommender(draft, data, window, now_us)
-    features, left_out = [], list(draft.left_out)
+    features = []
+    left_out = list(draft.left_out)
     for feature in draft.features:
         column = feature.column
         if column in RESERVED or (column == ITEM != draft.item):
@@ -161,8 +163,11 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
 
 
 def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, now_us: int) -> Draft:
-    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
-    stages, serve = dict(sections.get("stages", {})), _SERVE | sections.get("serve", {})
+    sections = dict(draft.sections)
+    reasons = dict(draft.reasons)
+    notes = list(draft.notes)
+    stages = dict(sections.get("stages", {}))
+    serve = _SERVE | sections.get("serve", {})
     if draft.newest_us is None and stages:
         items = stages.pop("items", data)
         sections["stages"] = {
@@ -220,7 +225,8 @@ def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, no
 
 def _feed_reserved_columns(draft: Draft) -> list[str]:
     """Return the columns that a feed would misread, in the data or in events that look like the data."""
-    event, time = draft.sections["model"].get("event"), draft.sections.get("event_time", {})
+    event = draft.sections["model"].get("event")
+    time = draft.sections.get("event_time", {})
     used = {*(feature.column for feature in draft.features), event, time.get("column")} - {TIME}
     logged = {*RESERVED, ITEM} - {draft.item}
     # These columns mark a record as an impression or as feedback, even if no feature reads them.
@@ -270,9 +276,11 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
             ("request", "Request a slate", curl_command("predict", request_body(draft))),
             ("feedback", "Send feedback", curl_command("feedback", body)),
         ]
-    model, stream = draft.sections["model"], f"events/{_STREAM}"
+    model = draft.sections["model"]
+    stream = f"events/{_STREAM}"
     columns = {feature.entry["name"]: feature.column for feature in draft.features}
-    user, new = {columns[model["user"]]: "USER"}, {columns[model["item"]]: "ITEM"}
+    user = {columns[model["user"]]: "USER"}
+    new = {columns[model["item"]]: "ITEM"}
     event = user | new
     if "event" in model:
         event[model["event"]] = max(model["weights"], key=model["weights"].get)

@@ -153,7 +153,8 @@ def _is_flag(column: ColumnProfile) -> bool:
 
 def _infer_rule(column: ColumnProfile) -> tuple[str | None, str | None, str]:
     """Return the label's `positive_if` and `loss`, and the reason for them."""
-    numbers, empty = column.numbers, 1 - column.present.mean()
+    numbers = column.numbers
+    empty = 1 - column.present.mean()
     if column.is_id and len(column.values) > _MOST_CLASSES:
         if empty > 0.05:
             return '!= ""', None, "filled only for positives"

@@ -69,7 +69,8 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
     if label.target is None or not label.is_binary or column.has_name_in(USER_WORDS | ITEM_WORDS):
         return False
     known = column.present & ~np.isnan(label.target)
-    groups, labels = column.codes[known], label.target[known]
+    groups = column.codes[known]
+    labels = label.target[known]
     if not known.any() or (column.numbers is not None and (column.numbers % 1 > 0).any()):
         return False
     is_single = np.bincount(groups, labels) <= 1
@@ -81,7 +82,8 @@ def _single_column_auc(column: ColumnProfile, label: Label) -> float:
     if label.target is None or column.amounts is None:
         return 0.5
     known = ~np.isnan(label.target)
-    numbers, target = normalized_ranks(column.amounts[known]), label.target[known]
+    numbers = normalized_ranks(column.amounts[known])
+    target = label.target[known]
     if not (len(target) and numbers.std() and target.std()):
         return 0.5
     if label.is_binary:

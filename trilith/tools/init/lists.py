@@ -40,7 +40,8 @@ def infer_sequences(
                 values = [value[:-2] for value in values]
             ids[feature.entry["name"]] = {*values}
     for feature in features:
-        kind, name = feature.entry["kind"], feature.column
+        kind = feature.entry["kind"]
+        name = feature.column
         is_guessed_list = kind == "multi_valued" and name not in kinds and columns[name].is_list
         may_be_history = kind == "sequence" or is_guessed_list
         yield _as_sequence(feature, columns[name], ids) if may_be_history else feature

@@ -89,7 +89,9 @@ def _draft_from_log(
     events = samples[path]
     drafter = RecommenderDrafter(events, replace(_options_for(events, options), available=None))
     log = replace(drafter.build_draft(are_named=events.source.get("header", True)), data=path)
-    ids, model, drafts = events.columns[str(log.item)], log.sections["model"], []
+    ids = events.columns[str(log.item)]
+    model = log.sections["model"]
+    drafts = []
     for other in (other for other in catalogs if other != path):
         sample = samples[other]
         own = replace(options, item=None, time=None, user=model["user"], event=model.get("event"))

@@ -48,9 +48,11 @@ def select_feature_crosses(
     if labels is None or len(labels) < _FEWEST_ROWS or (all_fit and not has_numbers):
         return "auto" if entries else "off"
     rows = np.random.default_rng(0).permutation(len(labels))[:_MOST_ROWS]
-    groups, boundaries = {}, {}
+    groups = {}
+    boundaries = {}
     for entry in entries:
-        name, column = entry["name"], column_of(entry.get("column") or entry["name"])
+        name = entry["name"]
+        column = column_of(entry.get("column") or entry["name"])
         if column is None or pt.is_nested(column.type):
             continue
         column = to_simplest_type(column.take(rows))
@@ -111,7 +113,8 @@ def _best_feature_crosses(
         residuals = _subtract_group_means(groups[name], residuals)
 
     def cross_groups(pair: tuple[str, str]) -> I64:
-        first, second = groups[pair[0]], groups[pair[1]]
+        first = groups[pair[0]]
+        second = groups[pair[1]]
         keys: I64 = first * (second.max() + 1) + second
         return keys if keys.max() < len(keys) else _renumber(keys)
 
@@ -125,7 +128,8 @@ def _best_feature_crosses(
         gains[best] = error_reduction(cross_groups(best), residuals)
         if gains[best] == max(gains.values()) > 0:
             chosen.append(best)
-            residuals, gains[best] = _subtract_group_means(cross_groups(best), residuals), 0
+            residuals = _subtract_group_means(cross_groups(best), residuals)
+            gains[best] = 0
 
     def are_redundant_features(first: str, second: str) -> bool:
         joint = _entropy(cross_groups((first, second)))
@@ -147,7 +151,8 @@ def _renumber(keys: I64) -> I64:
     """Return the inverse indices of np.unique(). Sorting keys with their rows is much faster than its argsort."""
     bits = len(keys).bit_length()
     ordered = np.sort(keys << bits | np.arange(len(keys)))
-    values, numbers = ordered >> bits, np.zeros_like(keys)
+    values = ordered >> bits
+    numbers = np.zeros_like(keys)
     numbers[ordered[1:] & (1 << bits) - 1] = np.cumsum(values[1:] != values[:-1])
     return numbers
 

@@ -326,7 +326,8 @@ class RecommenderDrafter(Drafter):
     def _infer_attributes(
         self, visitors: I64, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
-        features, blanks = [], set[str]()
+        features = []
+        blanks = set[str]()
         stock = self._stock_column(used)
         for name, column in self._columns.items():
             if column in used:

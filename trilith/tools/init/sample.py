@@ -167,7 +167,8 @@ def _data_files(path: str) -> list[DataFile]:
 
 def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
     """Return the source settings of a file, its column names, and notes for the user."""
-    kind, named = options.format or format_by_signature(file), format_by_suffix(file)
+    kind = options.format or format_by_signature(file)
+    named = format_by_suffix(file)
     if kind is None and named is not None and FILE_FORMATS[named].signature is None:
         kind = named
     is_delimited = kind in ("libsvm", "libffm") and (options.delimiter or options.columns)
@@ -219,7 +220,8 @@ def _read_sample(
 
 def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventChunk]:
     """Yield the records in ascending ranges of offsets, in one pass over a file."""
-    edges, stream = np.ravel(spans), read(spans[0][0])
+    edges = np.ravel(spans)
+    stream = read(spans[0][0])
     try:
         for chunk in stream:
             is_inside = edges.searchsorted(chunk.offsets, "right") % 2 == 1

@@ -65,7 +65,9 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
 
     Options that are None are inferred. Raises InitError, or SourceError if the file is not text.
     """
-    kind, delimiter, columns = options.format, options.delimiter, options.columns
+    kind = options.format
+    delimiter = options.delimiter
+    columns = options.columns
     text, encoding = _read_first_lines(file, options.encoding)
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
@@ -96,7 +98,8 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
         raise InitError(f"no line contains the delimiter {delimiter!r}; give another --delimiter")
     # A spreadsheet pads its title and group headings with empty cells.
     start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
-    first, body = rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
+    first = rows[start]
+    body = [row for row in rows[start + 1 :] if row != rows[start]]
     has_header = _is_header(first, body)
     if not has_header and options.header is not False and (names := _pad_header(lines[0], rows)):
         settings["columns"] = names

@@ -53,12 +53,14 @@ class Trial(NamedTuple):
 
 def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -> Trial:
     """Run a draft's job on its sample. Raises InitError or UnusableDataError if the job rejects its records."""
-    sample, is_sorted = draft.sample, "order_by" in draft.sections["source"]
+    sample = draft.sample
+    is_sorted = "order_by" in draft.sections["source"]
     source = job.settings.source
     if isinstance(source, FilesSource) and is_sorted and not sample.is_complete:
         job = job.with_source(source.model_copy(update={"order_by": None}))  # it loads all records
     plan = resolve_plan(job)
-    features, explode = plan.examples.features, plan.examples.explode
+    features = plan.examples.features
+    explode = plan.examples.explode
     most = min(_MOST_EXAMPLES, _MOST_VALUES // features.layout.values_per_example)
     if explode is not None:
         most = int(most / max(explode.sizes(sample.records).mean(), 1)) + 1
@@ -93,7 +95,9 @@ def _with_flag(note: str) -> str:
 
 def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -> Iterator[str]:
     """Yield warnings about invalid values and IDs that do not recur. Raises InitError if too many are invalid."""
-    reasons, invalid, unique = {}, set[int](), []
+    reasons = {}
+    invalid = set[int]()
+    unique = []
     for feature in (own for own in spec.input_features if own.columns):
         rows = InputRows(examples, np.zeros(len(examples), np.int64), spec.missing)
         flag = f"--drop {shlex.quote(feature.columns[0])}"
@@ -125,7 +129,8 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
 
 def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
     """Sort records by their time, if they have one. If the job may shuffle, ties are shuffled as whole slates."""
-    features, time = plan.examples.features, plan.examples.event_time
+    features = plan.examples.features
+    time = plan.examples.event_time
     keys = np.arange(len(records))
     if plan.shuffles:
         if features.slate_columns:
@@ -140,7 +145,8 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
 def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial:
     if not len(records):
         raise InitError("no sampled record has both a label and a time; give --time none")
-    table, has_labels = pa.Table.from_batches([records]), plan.train.metrics.has_labels
+    table = pa.Table.from_batches([records])
+    has_labels = plan.train.metrics.has_labels
     trained = round(_TRAINED_SHARE * len(table)) if has_labels else len(table)
     # A part of the sample may have more than its share of the invalid records.
     engine = Engine(replace(plan, train=replace(plan.train, max_unusable=None)), clock)
@@ -150,7 +156,8 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
         lambda: marks.append((clock.monotonic_s(), engine.ledger.examples)),
         passes=1,
     )
-    summary, notes = f"trained on {engine.ledger.examples:,} examples", []
+    summary = f"trained on {engine.ledger.examples:,} examples"
+    notes = []
     if (width := plan.examples.features.layout.values_per_example) >= _WIDE and len(marks) > 2:
         seconds, count = np.subtract(marks[-1], marks[0])  # the first batch loads the kernels
         notes.append(
@@ -167,7 +174,8 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
 
 def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     """Compare a model with the mean of its training labels, on the records of a plan."""
-    stream, parts = read_span(plan, plan.source.partitions()[0], 0, records), [np.empty((3, 0))]
+    stream = read_span(plan, plan.source.partitions()[0], 0, records)
+    parts = [np.empty((3, 0))]
     for prepared in prepare_batches(stream, plan.examples, engine.clock):
         if (batch := prepared.batch).size:
             slates = equal_run_bounds(prepared.records.slate_starts.view(np.uint64))
@@ -178,10 +186,12 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     if np.count_nonzero(weights) < _FEWEST_EXAMPLES:
         return Trial("too few remain for a test", [])
     both = np.array([scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)])
-    name, losses = "mean squared error", (both - labels) ** 2
+    name = "mean squared error"
+    losses = (both - labels) ** 2
     if not plan.examples.label.loss.of_numbers:
         both = both.clip(1e-7, 1 - 1e-7)
-        name, losses = "log loss", -labels * np.log(both) - (1 - labels) * np.log1p(-both)
+        name = "log loss"
+        losses = -labels * np.log(both) - (1 - labels) * np.log1p(-both)
     losses *= weights / weights.mean()
     loss, constant = losses.mean(axis=1)
     margin = 2 * np.std(losses[0] - losses[1]) / np.sqrt(len(labels))

@@ -38,7 +38,8 @@ def counts_examples(column: ColumnProfile, label: Label, others: Iterable[Column
     if label.target is None or column.numbers is None:
         return False
     used = (column.numbers > 0) & ~np.isnan(label.target)
-    labels, weights = label.target[used], column.numbers[used]
+    labels = label.target[used]
+    weights = column.numbers[used]
     if len(np.unique(labels)) < 2:
         return False
     if not label.is_binary:

@@ -96,7 +96,8 @@ def summarize(recording: Recording) -> LoadSummary:
     failed = Counter(statuses[due & ~responded].tolist())
     newest_us = recording.newest_event_ts_us[responded]
     epochs = recording.epochs[responded]
-    n, answers = int(due.sum()), int(responded.sum())
+    n = int(due.sum())
+    answers = int(responded.sum())
     return LoadSummary(
         requests=n,
         seconds=seconds,

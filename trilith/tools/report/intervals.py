@@ -59,7 +59,8 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
             else f"{interval.name[: _NAME_LETTERS - 1]}…"
         )
         parts.append(svg_text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
-        at, caption = x.to_pixel(interval.value), f"{interval.name}: {interval.value:+.5f}"
+        at = x.to_pixel(interval.value)
+        caption = f"{interval.name}: {interval.value:+.5f}"
         if interval.margin is not None:
             ends = (
                 x.to_pixel(interval.value - interval.margin),
@@ -106,9 +107,11 @@ def build_axis(low: float, high: float, begin: float, end: float) -> Axis:
     """Return an axis that covers low..high in roughly five round steps, starting and ending on a tick."""
     if not high > low:
         margin = abs(low) * 0.05 or 0.5
-        low, high = low - margin, high + margin
+        low = low - margin
+        high = high + margin
     step = _round_tick_step((high - low) / 5)
-    first, last = math.floor(low / step + 1e-9), math.ceil(high / step - 1e-9)
+    first = math.floor(low / step + 1e-9)
+    last = math.ceil(high / step - 1e-9)
     ticks = tuple(number * step for number in range(first, last + 1))
     return Axis(first * step, last * step, begin, end, ticks, _decimal_places(step))
 

@@ -29,14 +29,16 @@ def run_results(
     name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
 ) -> dict[str, Any]:
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
-    totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
-    latest, retrieval = recent_metrics(windows), metrics.retrieval
-    verdict, freshness, plain = (
-        assess_job_quality(metrics, progress.drifting_columns),
-        metrics.freshness(),
-        metrics.plain_order(),
-    )
-    loop, problem = metrics.earnings, diagnose_closed_loop(metrics.earnings)
+    totals = metrics.totals()
+    ranking = metrics.ranking()
+    windows = metrics.windows()
+    latest = recent_metrics(windows)
+    retrieval = metrics.retrieval
+    verdict = assess_job_quality(metrics, progress.drifting_columns)
+    freshness = metrics.freshness()
+    plain = metrics.plain_order()
+    loop = metrics.earnings
+    problem = diagnose_closed_loop(metrics.earnings)
     found: dict[str, Any] = {
         "job": name,
         **({} if loop is None else {**loop.metrics(), "loop_problem": problem and str(problem)}),

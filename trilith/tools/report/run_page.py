@@ -70,7 +70,8 @@ def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "
 
 
 def run_tiles(run: Run) -> tuple[Tile, ...]:
-    total, final = run.metrics.totals(), run.final
+    total = run.metrics.totals()
+    final = run.final
     rejected = sum(final.quarantined.values())
     learned = final.examples - final.examples_before
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
@@ -151,7 +152,8 @@ def _classification_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
 
 
 def _regression_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
-    mean, share = total.click_rate or 0.0, total.share_of_baseline
+    mean = total.click_rate or 0.0
+    share = total.share_of_baseline
     return (
         Tile(
             "Root mean squared error",
@@ -189,7 +191,8 @@ def freshness_tile(run: Run) -> list[Tile]:
 
 def _ranking_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     """Return report tiles for AUC and ranking metrics, with the popularity baseline if measured."""
-    ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
+    ranking = run.metrics.ranking()
+    plain = run.metrics.plain_order()
     if plain is None:
         tiles = [Tile("AUC", formatting.format_metric(total.auc), "random: 0.5")]
     else:
@@ -283,7 +286,8 @@ def _group_tables(run: Run) -> list[DataTable]:
 
 
 def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
-    errors, mean = metrics.errors, metrics.click_rate
+    errors = metrics.errors
+    mean = metrics.click_rate
     if errors is not None and mean is not None:
         found = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
         return (

@@ -56,7 +56,9 @@ def closed_loop_plots(run: Run) -> list[Plot]:
     if (earnings := run.metrics.earnings) is None:
         return []
     least = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
-    points, times, held = {}, [], Traffic()
+    points = {}
+    times = []
+    held = Traffic()
     for start_s, traffic in earnings.periods(earnings.spec.pending_s):
         times.append(start_s)
         if (held := combine_traffic([held, traffic])).requests >= least:
@@ -211,7 +213,8 @@ def embedding_count_plot(history: Sequence[RunProgress]) -> Plot:
     times = [progress.elapsed_s for progress in history]
     lines = [Series("live", times, [progress.rows for progress in history], 0)]
     if any(progress.rows_expired for progress in history):
-        admitted, expired = [p.rows_admitted for p in history], [p.rows_expired for p in history]
+        admitted = [p.rows_admitted for p in history]
+        expired = [p.rows_expired for p in history]
         lines.append(Series("admitted so far", times, admitted, 2))
         lines.append(Series("expired so far", times, expired, 1))
     return Plot.from_chart(

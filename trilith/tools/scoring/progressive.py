@@ -82,7 +82,8 @@ class ProgressivePredictions:
     def add(self, records: MicroBatch, predictions: F32 | None) -> None:
         """Collect a batch's predictions and rejected records. `predictions` is None if the batch was dropped."""
         numbers, offsets = records.sources()
-        items, in_file = records.item_indices(), records.file_records()
+        items = records.item_indices()
+        in_file = records.file_records()
         found = [
             _Rows(
                 record.partition,
@@ -135,12 +136,14 @@ class ProgressivePredictions:
         by_partition: dict[str, list[_Rows]] = {}
         for rows in self._pending:
             by_partition.setdefault(strip_pass_suffix(rows.partition), []).append(rows)
-        self._pending, self._pending_rows = [], 0
+        self._pending = []
+        self._pending_rows = 0
         for partition, parts in by_partition.items():
             self._spill_partition(partition, parts)
 
     def _spill_partition(self, partition: str, parts: list[_Rows]) -> None:
-        numbering, width = self._get_numbering(partition), len(self._prediction_columns)
+        numbering = self._get_numbering(partition)
+        width = len(self._prediction_columns)
         offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         in_file = np.concatenate([part.in_file for part in parts])

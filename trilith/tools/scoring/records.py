@@ -108,12 +108,14 @@ class ExampleReader:
     def build_examples(self, chunk: EventChunk) -> ScoringExamples:
         """Build scoring examples from records that form complete slates. Raises FeatureError."""
         times, mistimed = self._read_times(chunk.columns)
-        columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
+        columns = chunk.columns
+        rows = np.arange(chunk.columns.num_rows)
         without: dict[int, str] = {}
         unusable: dict[int, str] = {}
         if self._explode is not None:
             exploded = self._explode.explode(columns)
-            columns, rows = exploded.columns, exploded.records
+            columns = exploded.columns
+            rows = exploded.records
             without = {row: found.reason for row, found in exploded.rejections.items()}
             if self._explode.label_after is not None:
                 mark = self._explode.label_after
@@ -127,7 +129,8 @@ class ExampleReader:
         extracted = self._features.extract(columns, times, requested=True)
         for at, found in extracted.rejections.items():
             unusable.setdefault(at, found.reason)
-        usable, slates = np.delete(np.arange(extracted.size), list(unusable)), None
+        usable = np.delete(np.arange(extracted.size), list(unusable))
+        slates = None
         if self._needs_slates and len(usable):
             keys = self.slate_keys(chunk.columns)[rows]
             usable = usable[np.argsort(keys[usable], kind="stable")]

@@ -57,7 +57,8 @@ class Spill:
     def drain(self) -> Iterator[pa.RecordBatch]:
         """Yield each file's rows in order of file number, deleting the files as they are read."""
         for path in sorted(self._folder.iterdir(), key=lambda file: int(file.name)):
-            data, batches = pa.BufferReader(path.read_bytes()), list[pa.RecordBatch]()
+            data = pa.BufferReader(path.read_bytes())
+            batches = list[pa.RecordBatch]()
             path.unlink()
             while data.tell() < data.size():
                 batches += pa.ipc.open_stream(data)

@@ -91,7 +91,8 @@ def score_records(
     # Predictions are held as float64, which keeps their short decimal form.
     schema = pa.schema(types | dict.fromkeys(prediction_columns(reader), pa.float64()))
     with TemporaryDirectory(prefix="trilith-") as folder:
-        unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
+        unscored = Spill(Path(folder, "records"))
+        unsorted = Spill(Path(folder, "predictions"))
         for records, rows in score_chunks(regroup_by_slate(chunks, reader.slate_keys, unscored)):
             batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
             unsorted.add(batch, records // SORTED_AT_ONCE)

@@ -47,7 +47,8 @@ BRACKETED = re.compile(r"\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])")
 def fids_of(name, example):
     """Return an example's feature IDs for the feature `name`. Raises ValueError."""
     feature = INPUTS["ids"][name]
-    kind, prefix = feature["kind"], feature["slot"] << 48
+    kind = feature["kind"]
+    prefix = feature["slot"] << 48
     if kind == "cross":
         members = product(*(fids_of(member, example) for member in feature["of"]))
         return [
@@ -88,7 +89,8 @@ def entries_of(feature, example):
             leading = values = [WEIGHTED_ID.sub(r"\1", _text(value)) for value in values]
     if not len(leading) == len(values) == len(weights):
         raise ValueError("its parallel lists or weights differ in length")
-    entries, padding = [], None if feature.get("padding") is None else _text(feature["padding"])
+    entries = []
+    padding = None if feature.get("padding") is None else _text(feature["padding"])
     for first, value, weight in zip(map(_text, leading), values, weights, strict=True):
         if first != padding and (first or len(values) > 1):
             is_valid = abs(number := _number(weight, ())) <= LARGEST_INPUT
@@ -148,7 +150,8 @@ def row_of(table, fid):
     at = np.searchsorted(fids, np.uint64(fid))
     if at < len(fids) and int(fids[at]) == fid:
         return weights[at]
-    rules, row = INPUTS["tables"][table], np.zeros(weights.shape[1], np.float32)
+    rules = INPUTS["tables"][table]
+    row = np.zeros(weights.shape[1], np.float32)
     if rules["kind"] == "zeros" or fid >> 48 in rules["slots_with_admission"]:
         return row
     stream = _mix(_mix(INPUTS["seed"] + GOLDEN) ^ fid)
@@ -177,7 +180,8 @@ def _rows(table):
 def _pair_counts(example, numbers):
     """Return three inputs for each label and counted key. `numbers` are the example's other inputs."""
     fids, counts = _pair_rows()
-    rows, found = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1])), []
+    rows = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1]))
+    found = []
     for row, (prefix, members) in zip(rows, INPUTS["pairs"]["keys"], strict=True):
         first, other, *_ = *(_code(member, example, numbers) for member in members), 0, 0
         fid = np.uint64(prefix | _mix(_mix(first) ^ other) & IDENTITY)
@@ -190,8 +194,10 @@ def _pair_counts(example, numbers):
         rate = (min(hits, weight) + 0.5) / (weight + 1)
         for total, positives in keys:
             positives = max(positives, 0)
-            negatives, prior = max(total - positives, 0), INPUTS["pairs"]["prior"]
-            above, below = positives / rate, negatives / (1 - rate)
+            negatives = max(total - positives, 0)
+            prior = INPUTS["pairs"]["prior"]
+            above = positives / rate
+            below = negatives / (1 - rate)
             found.append(math.log1p(above) - math.log1p(below))
             if prior:  # a numeric label
                 found += [positives + negatives > 1e-3, math.log((prior + above) / (prior + below))]
@@ -203,7 +209,8 @@ def _pair_counts(example, numbers):
 def _code(member, example, numbers):
     if member["salt"] is None:
         return fids_of(member["name"], example)[0]
-    x, bits = np.float32(numbers[member["column"]] + 0.0), member["ignored_bits"]
+    x = np.float32(numbers[member["column"]] + 0.0)
+    bits = member["ignored_bits"]
     bucket = int(x.view(np.uint32)) >> bits if bits else sum(float(x) >= e for e in member["edges"])
     return member["salt"] + (1 << 32 if np.isnan(x) else bucket)
 
@@ -273,7 +280,8 @@ def _not_filled_in(column):
 
 
 def _value(feature, example):
-    name, column = feature["name"], feature["column"]
+    name = feature["name"]
+    column = feature["column"]
     if name in INPUTS["held"]:
         return INPUTS["held"][name]
     if example.get(f"{name} as served") is not None:
@@ -406,7 +414,8 @@ def _bucket(feature, x):
 def _scaled(feature, x):
     x = x if feature["mean"] else _round(x)
     x = feature["missing"] if math.isnan(x) and feature["missing"] is not None else x
-    is_learned, transform = feature.get("normalised"), feature["transform"]
+    is_learned = feature.get("normalised")
+    transform = feature["transform"]
     if math.isnan(x) and not is_learned:
         raise ValueError(f"{feature['column']!r} is missing and has no default")
     if is_learned and abs(x) > LARGEST_NUMBER:

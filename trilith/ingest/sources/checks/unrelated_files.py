@@ -206,7 +206,8 @@ class RelatedFilesReader:
         return note
 
     def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        part, given = self._reference_file(), hive_partition_values(file.path)
+        part = self._reference_file()
+        given = hive_partition_values(file.path)
         try:
             own = self._reader.columns(file)
         except SourceError:  # reported when the file is read

@@ -63,7 +63,8 @@ class DelimitedReader:
         self._select = select
         self._known = frozenset([*known, *(select or ())])
         self._chunk_rows = chunk_rows
-        self._numbers, self._ids = numbers, ids
+        self._numbers = numbers
+        self._ids = ids
         self._last_lines = last_lines or LastLinePolicy()
         # The parser for the last header, which most files share.
         self._parser: tuple[object, RecordParser] | None = None
@@ -130,7 +131,8 @@ class DelimitedReader:
     def _parser_for(
         self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]
     ) -> RecordParser:
-        key, known = (file_format, encoding, list(names)), self._parser
+        key = (file_format, encoding, list(names))
+        known = self._parser
         if known is not None and known[0] == key:
             return known[1]
         parser = RecordParser(

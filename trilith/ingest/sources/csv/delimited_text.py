@@ -57,7 +57,8 @@ class RecordParser:
         ids: IdColumns | None = None,
     ) -> None:
         """`names` lists all fields, and `select` the ones to return as columns."""
-        self._format, self._ids = file_format, None if file_format.is_spaced else ids
+        self._format = file_format
+        self._ids = None if file_format.is_spaced else ids
         self._encoding = encoding
         self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
         self._all_names = list(names)
@@ -108,7 +109,8 @@ class RecordParser:
             # A file's first chunk keeps its strings, which the checks before training inspect.
             parse = self._parse_columns if text.begin else self._parse_string_columns
             batch = parse(data, kept, bad)
-        offsets, rejected = text.offsets, text.rejected
+        offsets = text.offsets
+        rejected = text.rejected
         if bad:
             good = np.ones(len(offsets), np.bool_)
             good[[i for i, _, _ in bad]] = False

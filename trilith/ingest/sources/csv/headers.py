@@ -60,7 +60,8 @@ def find_header(
         return found._replace(before=found.before + 1)
     if not known:
         return _guess_header(lines, first)
-    best, most = first, _count_known_names(first.names, known)
+    best = first
+    most = _count_known_names(first.names, known)
     for before, line in enumerate(lines):
         if before and most:
             break
@@ -71,7 +72,8 @@ def find_header(
             if count > most and (count > 1 or not before or len(known) == 1):
                 is_spaced = cells != _split_quoted(line, file_format, delimiter)
                 written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
-                best, most = Header(header_names(line, written), before, written), count
+                best = Header(header_names(line, written), before, written)
+                most = count
     return best._replace(names=_match_known_columns(best.names, known))
 
 

@@ -40,7 +40,8 @@ class IdColumns(NamedTuple):
         data = data.replace(b"\r\n", b"\n") if b"\r" in data else data
         if not ids or not delimiter.isascii() or b"\r" in data or data.startswith(codecs.BOM_UTF8):
             return None
-        text, size = np.frombuffer(data, np.uint8), n * len(fields)
+        text = np.frombuffer(data, np.uint8)
+        size = n * len(fields)
         cuts = np.empty(1 + size + LANES, np.int32)
         if find_field_ends(text, ord(delimiter), 0, cuts[1:]) != size:
             return None
@@ -48,15 +49,19 @@ class IdColumns(NamedTuple):
         lines = cuts[:: len(fields)] + 1
         if (text[lines[1:] - 1] != ord("\n")).any():
             return None
-        before, ends = cuts[:-1].reshape(n, -1), cuts[1:].reshape(n, -1)
+        before = cuts[:-1].reshape(n, -1)
+        ends = cuts[1:].reshape(n, -1)
         if quote and ord(quote) in data:
             is_quote = text == ord(quote)
             is_quoted = is_quote[before + 1] & is_quote[ends - 1] & (ends - before > 2)
             if np.count_nonzero(is_quote) != 2 * np.count_nonzero(is_quoted):
                 return None  # quotes enclose a delimiter, a newline or another quote
-            before, ends = before + is_quoted, ends - is_quoted
-        out, known = np.empty((len(ids), n), np.uint64), aliases(self.missing)
-        places, missing = np.array([*ids.values()]), np.uint64(MISSING_IDENTITY)
+            before = before + is_quoted
+            ends = ends - is_quoted
+        out = np.empty((len(ids), n), np.uint64)
+        known = aliases(self.missing)
+        places = np.array([*ids.values()])
+        missing = np.uint64(MISSING_IDENTITY)
         if not compute_field_ids(text, before, ends, places, missing, known, out):
             return None
         columns = dict(zip(ids, map(arrow_array, out.view(np.int64)), strict=True))
@@ -76,7 +81,8 @@ def skim_fields(
     # Arrow drops a byte order mark from the first record that it is given.
     if not (delimiter + (quote or "")).isascii() or (b"\xef" in data and codecs.BOM_UTF8 in data):
         return None
-    text, width = np.frombuffer(data, np.uint8), len(fields)
+    text = np.frombuffer(data, np.uint8)
+    width = len(fields)
     cuts = np.empty(n * (width + 1) + 2 * LANES, np.int32)
     count = find_field_ends(text, ord(delimiter), ord(mark), cuts[1:])
     cuts[0], lasts = -1, np.arange(n + 1) * width
@@ -88,7 +94,8 @@ def skim_fields(
     columns = dict[str, Any].fromkeys(select, pa.nulls(int(is_valid.sum())))
     for name in filter(fields.__contains__, select):
         at = lasts[:-1][is_valid] + fields.index(name)
-        begins, ends = cuts[at] + 1, cuts[at + 1]
+        begins = cuts[at] + 1
+        ends = cuts[at + 1]
         ends -= text.take(ends - 1) == ord("\r")
         is_quoted = text.take(begins) == ord(mark)
         values = _substrings(data, begins + is_quoted, ends - is_quoted)
@@ -98,7 +105,8 @@ def skim_fields(
 
 def warm_up_id_fields() -> None:
     """Compile the kernels that read IDs, which a file's first chunk does not reach."""
-    ids, names = IdColumns(frozenset("a"), USUAL_MISSING), ["a", "b"]
+    ids = IdColumns(frozenset("a"), USUAL_MISSING)
+    names = ["a", "b"]
     columns: Any = ids.parse(
         data=b"1,2\n", n=1, delimiter=",", quote=None, fields=names, select=names
     )

@@ -126,7 +126,8 @@ def _separator_advice(texts: list[str]) -> str | None:
             examples.setdefault(found.lastgroup, text.strip())
     if kinds["plain"] and any("." in text for text in texts if _is_plain_fraction(text)):
         return None
-    commas, groups = kinds["comma"], kinds["groups"]
+    commas = kinds["comma"]
+    groups = kinds["groups"]
     if commas and (groups or 2 * commas >= len(texts)):
         return (
             f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, if dots "

@@ -250,12 +250,11 @@ def read_error(file: DataFile, at: int, error: Exception) -> SourceError:
             file.partition, at, f"{file} was overwritten; its unread records are lost"
         )
     if is_changed:
-        what, advice = (
-            f"cannot be read to its end: {error}",
-            "Restart the job to read the file's current content",
-        )
+        what = f"cannot be read to its end: {error}"
+        advice = "Restart the job to read the file's current content"
     else:
-        what, advice = (f"is truncated or damaged from here on ({error})", "Copy the file again")
+        what = f"is truncated or damaged from here on ({error})"
+        advice = "Copy the file again"
     return SourceError(
         file.partition, at, f"{file} {what}; the earlier records are valid. {advice}"
     )

@@ -197,12 +197,14 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
     if not isinstance(filesystem, LocalFileSystem):
         filesystem.invalidate_cache()  # other processes write there
     if filesystem.isdir(root):
-        base, paths = root, filesystem.find(root)
+        base = root
+        paths = filesystem.find(root)
         if tables := find_tables_by_log(paths):
             _reject_lake_tables(url, filesystem, root, tables)
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
-        base, paths = root.rpartition("/")[0], [root]
+        base = root.rpartition("/")[0]
+        paths = [root]
         nothing = ""
     elif _GLOB_SIGNS & set(root):
         base, paths = _expand_glob(filesystem, root)
@@ -281,7 +283,8 @@ def _escape_surrogates(name: str) -> str:
 
 def _is_finished(path: str, root: str) -> bool:
     """Return whether a path has no temporary or marker name, except those that `root` spells out, as in _day*."""
-    names, patterns = path.split("/"), root.split("/")
+    names = path.split("/")
+    patterns = root.split("/")
     shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
     return all(
         any(_WORKING_NAME.fullmatch(part) and fnmatchcase(name, part) for part in patterns[shared:])

@@ -70,12 +70,10 @@ class Fingerprint:
     @classmethod
     def from_prefixes(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
         """Yield the fingerprint of head[:n] for each n <= len(head) in the ascending `lengths`."""
-        hashed, at, lines_end, of_lines = (
-            xxhash.xxh3_64(),
-            0,
-            _second_line_end(head),
-            _first_lines_digest(head),
-        )
+        hashed = xxhash.xxh3_64()
+        at = 0
+        lines_end = _second_line_end(head)
+        of_lines = _first_lines_digest(head)
         for length in lengths:
             if length > len(head):
                 return

@@ -69,7 +69,8 @@ class FilePart:
         found = _NAME.fullmatch(partition)
         if found is None:
             return cls(partition)
-        end, order = int(found["end"]) if found["end"] else None, None
+        end = int(found["end"]) if found["end"] else None
+        order = None
         if found["seed"]:
             names = (bytes.fromhex(found[key] or "") for key in ("slate", "time"))
             slate, time = (name.decode(errors="replace") or None for name in names)

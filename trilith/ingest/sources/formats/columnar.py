@@ -94,7 +94,8 @@ class ColumnarReader(Reader):
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         # A worker that passes `skim` keeps only a fraction of each chunk. Larger chunks offset the fixed cost of each.
-        at, size = begin, self._chunk_rows * (1 if file.skim is None else 4)
+        at = begin
+        size = self._chunk_rows * (1 if file.skim is None else 4)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._open_table(file, raw)

@@ -83,7 +83,8 @@ class ObjectParser:
         count = len(offsets) + len(rejected)
         if self._passes_deletes and are_cdc_records(objects):
             kept = [i for i, record in enumerate(objects) if not is_cdc_delete(record)]
-            objects, offsets = [objects[i] for i in kept], offsets[kept]
+            objects = [objects[i] for i in kept]
+            offsets = offsets[kept]
         try:
             found = list(map(self._members.decode, objects))
         except _REJECTIONS:
@@ -132,7 +133,8 @@ class ObjectParser:
         if self._passes_deletes:
             kept = [i for i, record in enumerate(objects) if not _is_delete_object(record)]
             if len(kept) < len(objects):
-                objects, offsets = [objects[i] for i in kept], offsets[kept]
+                objects = [objects[i] for i in kept]
+                offsets = offsets[kept]
         columns = self._members.columns(list(map(self._members.select_from, objects)))
         skipped = span.end - span.begin - len(offsets) - len(rejected)
         return EventChunk(span, offsets, columns, rejected, skipped)
@@ -144,7 +146,8 @@ class ObjectParser:
         objects: Sequence[bytes],
         rejected: Sequence[RejectedRecord],
     ) -> tuple[list[Any], I64, Sequence[RejectedRecord]]:
-        found, more = [], list(rejected)
+        found = []
+        more = list(rejected)
         good = np.ones(len(objects), np.bool_)
         for i, record in enumerate(objects):
             if record.strip() in _NOTHING:

@@ -36,7 +36,8 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
         scalar = kind.removesuffix("s")
         if pt.is_list(column.type):
             lists = column
-            column, rows = lists.flatten(), np.asarray(pc.list_parent_indices(lists))
+            column = lists.flatten()
+            rows = np.asarray(pc.list_parent_indices(lists))
             fits = _type_mask(column, scalar) if scalar != kind else np.zeros(len(column), np.bool_)
         else:
             fits = _type_mask(column, scalar)

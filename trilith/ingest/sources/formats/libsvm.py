@@ -71,7 +71,8 @@ class LibsvmReader(Reader):
         columns = dict.fromkeys(names, pa.nulls(len(lines))) | _read_start(lines) | {"line": lines}
         if any(map(COLUMN.fullmatch, names)):
             columns |= _Entries(lines, has_fields=self.has_fields).read_columns(names)
-        span, batch = Span(partition, text.begin, text.end), pa.record_batch(columns).select(names)
+        span = Span(partition, text.begin, text.end)
+        batch = pa.record_batch(columns).select(names)
         return EventChunk(span, text.offsets[is_row], batch, rejected, int(is_comment.sum()))
 
 
@@ -85,10 +86,12 @@ class _Entries:
     """The entries of valid, trimmed lines. Without `has_fields`, an entry's field is its position."""
 
     def __init__(self, lines: Any, *, has_fields: bool) -> None:
-        self._size, self._has_fields = len(lines), has_fields
+        self._size = len(lines)
+        self._has_fields = has_fields
         tokens: Any = pc.ascii_split_whitespace(lines)
         parts: Any = pc.split_pattern(tokens.flatten(), ":")
-        texts, edges = parts.flatten(), parts.offsets.to_numpy()
+        texts = parts.flatten()
+        edges = parts.offsets.to_numpy()
         is_entry = (np.diff(edges) > 1) & ~np.asarray(pc.starts_with(tokens.flatten(), "qid"))
         ends = edges[1:][is_entry]
         self._rows = tokens.value_parent_indices().to_numpy()[is_entry]
@@ -143,7 +146,8 @@ class _Entries:
     def _read_list(self, field: str | None, kind: str) -> Any:
         at = np.flatnonzero(self._fields == int(field) if field else self._values)
         at = at[np.abs(self._values[at]) > 0]
-        values, offsets = self._values[at], self._offsets(self._rows[at])
+        values = self._values[at]
+        offsets = self._offsets(self._rows[at])
         if kind == "log_entries":
             values = np.sign(values) * np.log2(1 + np.abs(values))
         weights: Any = () if kind == "ids" else (":", pa.array(values).cast(pa.string()))

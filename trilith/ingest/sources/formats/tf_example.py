@@ -52,10 +52,12 @@ class ExampleParser:
         batch = pa.record_batch(columns or {"nothing": pa.nulls(len(spans))})
         rejected = []
         for row in np.flatnonzero(faults):
-            reason, text = REASONS[faults[row]], printable_text(bytes(data[slice(*spans[row])]))
+            reason = REASONS[faults[row]]
+            text = printable_text(bytes(data[slice(*spans[row])]))
             rejected.append(RejectedRecord(span.partition, int(offsets[row]), reason, text))
         if rejected:
-            offsets, batch = offsets[faults == 0], filter_rows(batch, faults == 0)
+            offsets = offsets[faults == 0]
+            batch = filter_rows(batch, faults == 0)
         return EventChunk(span, offsets, batch if names else batch.select([]), rejected)
 
 
@@ -67,7 +69,8 @@ def feature_names(data: U8, spans: I64, faults: U8) -> list[str]:
 
 
 def _join(messages: Sequence[bytes]) -> tuple[U8, I64, U8]:
-    data, bounds = bytearray().join(messages), np.cumsum([0, *map(len, messages)])
+    data = bytearray().join(messages)
+    bounds = np.cumsum([0, *map(len, messages)])
     spans = np.column_stack([bounds[:-1], bounds[1:]])
     return np.frombuffer(data, np.uint8), spans, np.zeros(len(spans), np.uint8)
 
@@ -85,7 +88,8 @@ def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
     kinds = np.flatnonzero(sizes).tolist()
     ends = np.empty((len(kinds), len(faults) + 1), np.int64)
     for kind, own in zip(kinds, ends, strict=True):
-        words, out = np.empty(sizes[kind] + 1, np.int64), np.empty(sizes[kind], np.uint8)
+        words = np.empty(sizes[kind] + 1, np.int64)
+        out = np.empty(sizes[kind], np.uint8)
         out = out[: read_values(data, cells, kind, faults, own, words, out)]
         if kind in (INTS, FLOATS):
             parts.append(pa.array(words[1 : own[-1] + 1].copy() if kind == INTS else out.view("f")))

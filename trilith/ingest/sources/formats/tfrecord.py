@@ -48,8 +48,12 @@ class TfRecordReader(ExampleParser):
 def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[tuple[int, U8, I64, U8]]:
     """Yield each chunk's first offset, bytes, message ranges and faults. An idle file gives empty chunks."""
     # `data` starts at record number `at`, and bounds[: count + 1] delimits its complete records.
-    data, bounds, faults = bytearray(), np.zeros(rows + 1, np.int64), np.empty(rows, np.uint8)
-    at, count, failure = 0, 0, None
+    data = bytearray()
+    bounds = np.zeros(rows + 1, np.int64)
+    faults = np.empty(rows, np.uint8)
+    at = 0
+    count = 0
+    failure = None
     with TextContent(file) as content:
         if file.bookmarks is not None and content.byte_position() is not None:
             at, byte = file.bookmarks.last_at_or_before(begin)
@@ -68,11 +72,14 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[tuple[int,
                         data += block
                         continue
                 except BrokenStreamError as error:
-                    block, failure = None, error
+                    block = None
+                    failure = error
             if (skip := max(begin - at, 0)) < count:
                 spans = np.column_stack([bounds[skip:count] + 12, bounds[skip + 1 : count + 1] - 4])
                 yield at + skip, np.frombuffer(data, np.uint8), spans, faults[skip:count]
-            at, count, data = at + count, 0, data[end:]
+            at = at + count
+            count = 0
+            data = data[end:]
             if not is_full:
                 if block is None or file.bookmarks is None:
                     break

@@ -88,7 +88,8 @@ class ItemRows:
         items = codes.max(initial=0) - codes.astype(np.int64)
         last = np.zeros(items.max(initial=-1) + 1, np.int64)
         np.maximum.at(last, items, rows)
-        size, stock = len(ids), self.availability.feature.columns if self.availability else ()
+        size = len(ids)
+        stock = self.availability.feature.columns if self.availability else ()
         lists = {f.column: f.separator for f in self.attributes if isinstance(f, MultiValued)}
         for name, column in columns.items():
             # Each item takes the value of the row with the lowest rank.
@@ -169,7 +170,8 @@ class ItemRows:
         return (has_value | is_in) & ~is_out & ~is_hidden, is_hidden, is_out & ~is_hidden
 
     def _hidden_rows(self, columns: dict[str, Column], products: I64, is_child: Bool) -> Bool:
-        rows, unpublished = self._input_rows(columns), [*unavailable_values("auto"), *DRAFT_VALUES]
+        rows = self._input_rows(columns)
+        unpublished = [*unavailable_values("auto"), *DRAFT_VALUES]
         is_hidden = match_rows(self.export.hidden, columns)
         is_hidden |= np.isin(
             products, products[match_rows(self.export.unlisted, columns) & ~is_child]
@@ -197,7 +199,8 @@ class ItemRows:
                 if are_apart and not (
                     is_stock or re.fullmatch(self.export.not_inherited, name, re.IGNORECASE)
                 ):
-                    has_value, sources = self._has_value(columns[name]), np.full_like(own, -1)
+                    has_value = self._has_value(columns[name])
+                    sources = np.full_like(own, -1)
                     np.maximum.at(sources, products, np.where(has_value & ~is_child, own, -1))
                     columns[name] = take_rows(
                         columns[name], np.where(has_value, own, sources[products])

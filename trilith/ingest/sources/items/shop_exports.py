@@ -61,10 +61,12 @@ class ShopExport:
 
         Returns each row's parent row (itself if it has none), its product's first row, and a mask of the extra rows.
         """
-        rows, key = np.arange(len(columns[item])), find_name(self.id, columns) or item
+        rows = np.arange(len(columns[item]))
+        key = find_name(self.id, columns) or item
         starts = np.maximum.accumulate(np.where(match_rows(self.continuation, columns), 0, rows))
         columns[key] = take_rows(columns[key], starts)
-        ids, is_extra = cells_of(key, columns), match_rows(self.extra, columns)
+        ids = cells_of(key, columns)
+        is_extra = match_rows(self.extra, columns)
         places = {ids[at]: at for at in rows[~is_extra][::-1].tolist() if ids[at]}
         firsts = np.array([places.get(own, starts[at]) for at, own in enumerate(ids)], np.int64)
         is_extra &= firsts != rows

@@ -89,7 +89,8 @@ def _as_maps(column: Any) -> Any:
         present = np.asarray(keys.is_valid())
         rows = np.repeat(np.arange(len(column)), lengths)[present]
         lengths = np.bincount(rows, minlength=len(column))
-        keys, values = keys.filter(pa.array(present)), values.filter(pa.array(present))
+        keys = keys.filter(pa.array(present))
+        values = values.filter(pa.array(present))
     offsets: Any = pa.array(np.append(0, np.cumsum(lengths)).astype(np.int32))
     return pa.MapArray.from_arrays(offsets, keys, values)
 

@@ -78,7 +78,8 @@ def check_order(
         _, distinct, counts = np.unique(values, return_inverse=True, return_counts=True)
         ranks = (counts.cumsum() - counts / 2)[distinct]
         if len(counts) > 1:
-            scores, places = (ranks - ranks.mean()) / ranks.std(), np.arange(len(ranks))
+            scores = (ranks - ranks.mean()) / ranks.std()
+            places = np.arange(len(ranks))
             share = _explained_share(scores, np.array(origins))
             files_differ |= share > _BETWEEN_PARTS
             is_ordered |= share > 0 or any(

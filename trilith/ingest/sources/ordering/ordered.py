@@ -97,7 +97,8 @@ class OrderedReader(Reader):
             return
         if whole is None:
             raise CutShortError(file.partition, begin, str(file), 0)
-        n, total = whole.columns.num_rows, whole.records
+        n = whole.columns.num_rows
+        total = whole.records
         if begin > total:
             raise CutShortError(file.partition, begin, str(file), total)
         for at in range(begin, total, self._chunk_rows):

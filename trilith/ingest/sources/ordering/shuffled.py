@@ -123,7 +123,8 @@ class Shuffler:
         self, partition: str, begin: int, in_file_order: Callable[[], Iterator[EventChunk]]
     ) -> Iterator[EventChunk]:
         """Yield a shuffled partition's chunks from the offset `begin`. Raises SourceError."""
-        part, at = FilePart.from_name(partition), 0
+        part = FilePart.from_name(partition)
+        at = 0
         size = (part.end or 0) - part.first
         if begin > size:
             raise CutShortError(partition, begin, part.file, size)
@@ -151,7 +152,9 @@ class Shuffler:
     ) -> list[list[_Bucket]]:
         count = min(-(-size // DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
         buckets: list[list[_Bucket]] = [[] for _ in range(count)]
-        held, held_bytes, end = list[_Piece](), 0, 0
+        held = list[_Piece]()
+        held_bytes = 0
+        end = 0
         ties = _tie_bounds(read(), part, size) if part.order and part.order.time else None
         for chunk in read():
             held.append(_with_keys(chunk, part, ties))
@@ -162,7 +165,8 @@ class Shuffler:
                     with self._lock:
                         buckets[number].append(_Bucket(len(piece.keys), self._file.seek(0, 2)))
                         pickle.dump(piece, self._file)
-                held, held_bytes = [], 0
+                held = []
+                held_bytes = 0
         if end < size:  # the order of the other records would change
             raise SourceError(
                 part.name,
@@ -188,7 +192,8 @@ def _column_keys(rows: pa.RecordBatch, name: str | None, part: FilePart) -> U64:
 
 def _tie_bounds(chunks: Iterator[EventChunk], part: FilePart, size: int) -> I64:
     """Return the offsets between the runs of equal times, from 0 to `size`. A missing time ends no run."""
-    bounds, last = [np.array([0, size])], np.zeros(1, np.uint64)
+    bounds = [np.array([0, size])]
+    last = np.zeros(1, np.uint64)
     for chunk in chunks:
         times = _column_keys(chunk.columns, part.order.time if part.order else None, part)
         last = np.append(last[-1:], times[is_in_slate(times)])
@@ -198,7 +203,8 @@ def _tie_bounds(chunks: Iterator[EventChunk], part: FilePart, size: int) -> I64:
 
 def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
     """Give each record a random key, which is the same for all records of a slate, in any file."""
-    order, rows = part.order, decode_columns(chunk.columns)
+    order = part.order
+    rows = decode_columns(chunk.columns)
     assert order is not None  # noqa: S101  # only shuffled parts get here
     numbers: I64 = np.arange(chunk.span.begin, chunk.span.end) + part.first
     name, fingerprint = parse_partition_name(part.file)
@@ -230,7 +236,8 @@ def _join(pieces: Sequence[_Piece]) -> _Piece:
 
 def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
     """Yield the records of each of `count` equal ranges of keys that has any, in file order."""
-    buckets, first = piece.keys * count >> KEY_BITS, piece.numbers[0]
+    buckets = piece.keys * count >> KEY_BITS
+    first = piece.numbers[0]
     row_of = np.full(len(buckets), -1)
     row_of[piece.rows[FILE_RECORD].to_numpy() - first] = np.arange(piece.rows.num_rows)
     rejected: dict[int, list[RejectedRecord]] = {}
@@ -261,6 +268,7 @@ def _sorted_chunk(bucket: _Piece, span: Span) -> EventChunk:
         if places[at] >= span.begin
     ]
     size = span.end - span.begin
-    skipped, keys = size - len(rows) - len(rejected), bucket.keys[order[-size:]]
+    skipped = size - len(rows) - len(rejected)
+    keys = bucket.keys[order[-size:]]
     columns = bucket.rows.take(arrow_array(rows))
     return EventChunk(span, of_rows[rows], columns, rejected, skipped, keys=keys)

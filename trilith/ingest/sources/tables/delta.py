@@ -216,7 +216,8 @@ class _DeltaTableAdapter:
         return found
 
     def _column_bounds(self, stats: str | None) -> Bounds:
-        logged, found = json.loads(stats or "{}"), {}
+        logged = json.loads(stats or "{}")
+        found = {}
         for name, column in self._by_physical_name.items():
             values = [(logged.get(side) or {}).get(name) for side in ("minValues", "maxValues")]
             if has_bounds(column.type) and None not in values:
@@ -232,7 +233,8 @@ class _DeltaTableAdapter:
 
 
 def _to_column(field: Any, arrow: Any, mode: str) -> Column:
-    kind, about = field["type"], field.get("metadata") or {}
+    kind = field["type"]
+    about = field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):
         parts = (name for name in ("elementType", "keyType", "valueType") if name in kind)

@@ -96,7 +96,8 @@ class CommitHistory:
         try:
             commit = next(self._remaining_commits, None)
             if commit is None:
-                commit, self._is_complete = self._expired_commits_summary(), True
+                commit = self._expired_commits_summary()
+                self._is_complete = True
         except Exception as error:  # the libraries raise errors of many kinds
             self._reset()
             raise _unreadable_log_error(error) from error

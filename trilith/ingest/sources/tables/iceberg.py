@@ -60,7 +60,8 @@ def open_from_metadata(filesystem: Any, path: str) -> LakeTable:
 def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable:
     """Open the current version of a table. Raises as open_from_metadata() does."""
     table = _load_from_catalog(identifier, properties)
-    location, folder = table.metadata.location.rstrip("/"), None
+    location = table.metadata.location.rstrip("/")
+    folder = None
     if re.match(r"(?!file|hdfs)\w+://", location) and any(map(_STORAGE.match, table.io.properties)):
         filesystem = _CatalogFileSystem(table, partial(_load_from_catalog, identifier, properties))
         folder = TableFolder(filesystem, filesystem._strip_protocol(location))  # noqa: SLF001
@@ -86,7 +87,8 @@ class _CatalogFileSystem:
     """The fsspec file system that a catalog configures for a table. Vended credentials are renewed."""
 
     def __init__(self, table: Any, load: Callable[[], Any]) -> None:
-        self._load, self._url = load, urlparse(table.metadata.location)
+        self._load = load
+        self._url = urlparse(table.metadata.location)
         self._configure_from_table(table)
 
     def __getattr__(self, name: str) -> Any:
@@ -99,7 +101,8 @@ class _CatalogFileSystem:
     def _configure_from_table(self, table: Any) -> None:
         from pyiceberg.io.fsspec import FsspecFileIO
 
-        given, fixed = table.io.properties, table.catalog.properties
+        given = table.io.properties
+        fixed = table.catalog.properties
         self._is_vended = any(given[n] != fixed.get(n) for n in given if _STORAGE.match(n))
         self._io, self._renew_us = FsspecFileIO(given), SystemClock().now_us() + _RENEW_US
 
@@ -162,9 +165,11 @@ class _IcebergTableAdapter:
         )
 
     def _resolve_path(self, url: str) -> tuple[str, str, Any]:
-        folder, written = self._folder, self._folder.locate(url)
+        folder = self._folder
+        written = self._folder.locate(url)
         name = url.removeprefix(self._original_location)
-        here, subfolder = f"{folder.root}/{name}", name.rpartition("/")[0].partition("/")[0]
+        here = f"{folder.root}/{name}"
+        subfolder = name.rpartition("/")[0].partition("/")[0]
         if name == url or written[1] == here:
             return written
         if subfolder not in self._subfolder_exists:
@@ -230,7 +235,8 @@ class _IcebergTableAdapter:
         }
         current = index_name_by_id(self._schema)
         earlier = pairs - {*current.items()}
-        ids, names = {number for number, _ in earlier}, {name for _, name in earlier}
+        ids = {number for number, _ in earlier}
+        names = {name for _, name in earlier}
         unchanged = {
             number: None if number in ids or current.get(number) in names else [field.name]
             for number, field in index_by_id(self._schema).items()
@@ -238,7 +244,8 @@ class _IcebergTableAdapter:
         return [self._to_column(field, unchanged) for field in self._schema.fields]
 
     def _to_column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
-        kind, arrow = field.field_type, self._to_arrow(field.field_type)
+        kind = field.field_type
+        arrow = self._to_arrow(field.field_type)
         if pa.types.is_map(arrow):
             children = [kind.key_field, kind.value_field]
         elif pa.types.is_struct(arrow):
@@ -277,7 +284,8 @@ class _IcebergTableAdapter:
                     commit = Commit([*commit.added, *append.added], commit.removed)
                 else:
                     yield append
-            append, append_ms = (None if commit.removed else commit), snapshot.timestamp_ms
+            append = None if commit.removed else commit
+            append_ms = snapshot.timestamp_ms
             if append is None:
                 yield commit
         if append is not None:

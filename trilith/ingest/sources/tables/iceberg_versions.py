@@ -88,7 +88,8 @@ def _read_version_hint(filesystem: Any, log: str, names: list[str]) -> str | Non
 
 
 def _newest_metadata_file(filesystem: Any, log: str, names: list[str]) -> str:
-    versions, superseded = [], set[str]()
+    versions = []
+    superseded = set[str]()
     for name in names:
         if name not in superseded:
             versions.append(_read_version(filesystem, log, name))

@@ -76,7 +76,8 @@ class RewriteTracker:
 
     def deleted_row_mask(self, file: TableFile, removed_at: int) -> Bool:
         """Mark the rows of a replaced file that the table no longer holds."""
-        names, is_updated = {file.partition}, False
+        names = {file.partition}
+        is_updated = False
         for index in range(removed_at, -1, -1):
             commit = self.history[index]
             if removed := names.intersection(file.partition for file in commit.removed):
@@ -116,7 +117,8 @@ class RewriteTracker:
         self._classify_commit(index)
         if self._uniform[index]:
             return None
-        commits, read = self._upstream_commits(index, lambda _: True), set()
+        commits = self._upstream_commits(index, lambda _: True)
+        read = set()
         for ancestor in commits:
             names = (file.partition for file in self.history[ancestor].removed)
             read |= {name for name in names if self._position(name) is not None}
@@ -163,7 +165,8 @@ class RewriteTracker:
 
     def _upstream_commits(self, index: int, follow: Callable[[int], bool]) -> list[int]:
         """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
-        found, stack = {index}, [index]
+        found = {index}
+        stack = [index]
         while stack:
             current = stack.pop()
             for file in self.history[current].removed:
@@ -211,7 +214,8 @@ class RewriteTracker:
     def _trained_mask_by_hashes(self, index: int) -> Mapping[str, Bool]:
         """Compare row hashes to mask the already trained rows in each file that a commit added."""
         commit = self.history[index]
-        old, new = [], []
+        old = []
+        new = []
         for file in commit.removed:
             hashes = self._rows.hash_rows(
                 self.history.with_stats(file, index), commit.is_update_only
@@ -236,11 +240,10 @@ class RewriteTracker:
         # An update can move a row out of the old bounds, where it looks like a new one.
         most_outside = _sum_if_known([new_rows, *(commit.updated for commit in commits)])
         only_copies = all(commit.is_copy_only for commit in commits)
-        old, new = (
-            combined_bounds(ancestry.old),
-            combined_bounds(ancestry.new) if only_copies else {},
-        )
-        may_be_old, may_be_new = {}, {}
+        old = combined_bounds(ancestry.old)
+        new = combined_bounds(ancestry.new) if only_copies else {}
+        may_be_old = {}
+        may_be_new = {}
         for file in filter(self.exists, self.history[index].added):
             names = sorted({*old, *new}) or None
             pairs = [

@@ -31,7 +31,8 @@ def row_hashes(rows: pa.RecordBatch) -> U64:
 def multiset_match_mask(hashes: U64, pool: U64) -> Bool:
     """Return a mask of the hashes found in `pool`. A value that is in `pool` n times matches at most n times."""
     order = np.argsort(hashes, kind="stable")
-    ordered, pool = hashes[order], np.sort(pool)
+    ordered = hashes[order]
+    pool = np.sort(pool)
     occurrence = np.arange(len(ordered)) - np.searchsorted(ordered, ordered)
     found = np.empty(len(hashes), np.bool_)
     found[order] = occurrence < np.searchsorted(pool, ordered, "right") - np.searchsorted(
@@ -103,7 +104,8 @@ def _hash_array(array: Any) -> U64:
     kind = array.type
     if pt.is_struct(kind):
         for i, name in enumerate(kind.names):
-            own, salt = _hash_array(array.field(i)), xxh3_64_intdigest(name.encode()) >> 1
+            own = _hash_array(array.field(i))
+            salt = xxh3_64_intdigest(name.encode()) >> 1
             hashes += salted_hash(own, salt) * (own != 0)
     elif pt.is_nested(kind):
         lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)

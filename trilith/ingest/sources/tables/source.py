@@ -77,7 +77,8 @@ class TableSource(Source):
 
     def partitions(self) -> Sequence[str]:
         """List the table's files, preceded by any replaced files that an earlier run did not finish reading."""
-        names, files = self._names, self._live_files
+        names = self._names
+        files = self._live_files
         unread = [name for name in files if name not in names]
         if order := self._shuffler.choose_order(unread, names.values(), self._read_in_order):
             parts = (FilePart(name, 0, self._rows.count_records(files[name])) for name in unread)
@@ -88,7 +89,8 @@ class TableSource(Source):
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         self._names = {**self._names, **{self._live_file_name(name): name for name in known}}
-        notes, self._notes = self._notes, []
+        notes = self._notes
+        self._notes = []
         return notes
 
     def drifting_columns(self) -> Sequence[str]:
@@ -232,7 +234,8 @@ class TableSource(Source):
             for name in self._removed_partitions
             if not any(map(history.find_removal, _file_names(name)))
         }
-        files, sources = [], set[str]()
+        files = []
+        sources = set[str]()
         by_commit: dict[int | None, set[str] | None] = {}
         for name, file in self._live_files.items():
             if name in self._trained_names:

@@ -64,13 +64,15 @@ class ObjectLines:
         found = _FIRST_MEMBER.search(head)
         if found is not None:
             self._first_member = re.compile(rb"\{\s*" + re.escape(found[1]))
-        data, is_lost = b"", False
+        data = b""
+        is_lost = False
         while True:
             # A carriage return, like a newline, is invalid in a string and whitespace elsewhere.
             data += head.replace(b"\n", b"\r")
             if is_lost and (again := self._first_member.search(data)):
                 yield b"\n"
-                data, is_lost = data[again.start() :], False
+                data = data[again.start() :]
+                is_lost = False
             if is_lost:
                 data = data[-_MOST_NAME_BYTES:]
             else:
@@ -80,7 +82,8 @@ class ObjectLines:
                     lines += more
                     is_lost = len(data) > self._most_bytes
                     if is_lost:
-                        lines, data = lines + data, b""
+                        lines = lines + data
+                        data = b""
                 if lines:
                     yield lines
             for head in blocks:

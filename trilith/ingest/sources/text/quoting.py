@@ -25,7 +25,8 @@ def required_fields(names: Sequence[str]) -> int:
 
 def without_quoted_values(data: bytes, quote: bytes, delimiter: bytes) -> bytes:
     """Return records with each quoted value replaced by an underscore."""
-    mark, sign = re.escape(quote), re.escape(delimiter)
+    mark = re.escape(quote)
+    sign = re.escape(delimiter)
     return re.sub(rb"(?<![^\n%b])(?:%b[^%b]*+%b)++" % (sign, mark, mark, mark), b"_", data)
 
 
@@ -39,9 +40,11 @@ class FieldRewriter:
     def __init__(
         self, delimiter: str, quote: str, names: Sequence[str], *, is_spaced: bool
     ) -> None:
-        sign, mark = re.escape(delimiter.encode()), re.escape(quote.encode())
+        sign = re.escape(delimiter.encode())
+        mark = re.escape(quote.encode())
         blank = rb" *" if is_spaced else rb""
-        self._delimiter, self._quote = delimiter.encode(), quote.encode()
+        self._delimiter = delimiter.encode()
+        self._quote = quote.encode()
         self._width = len(names)
         self._required = required_fields(names)
         self._is_spaced = is_spaced
@@ -142,7 +145,8 @@ def find_record_ends(
 
 @lru_cache(maxsize=8)
 def _compile_patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
-    mark, sign = re.escape(quote.encode()), re.escape(delimiter.encode())
+    mark = re.escape(quote.encode())
+    sign = re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
     field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)
     return (

@@ -247,7 +247,8 @@ class RecordScanner:
                 block = block[end + 1 :]
             rest = yield from _split_block(rest + block, framing, framing.max_record_bytes)
             if len(rest) > framing.max_record_bytes:
-                head, rest = rest, b""
+                head = rest
+                rest = b""
         if head is None and not rest:
             return
         self._unfinished = self._content.is_being_written()
@@ -286,7 +287,8 @@ class _PendingRecords:
             text = printable_text(cut.data)
             self._rejected.append(RejectedRecord(self._partition, offset, cut.rejected, text))
             return
-        starts, ends = cut.starts[at:until], cut.ends[at:until]
+        starts = cut.starts[at:until]
+        ends = cut.ends[at:until]
         if np.array_equal(starts[1:], ends[:-1] + 1):
             piece: bytes | memoryview = memoryview(cut.data)[starts[0] : ends[-1] + 1]
         else:  # blank lines in between

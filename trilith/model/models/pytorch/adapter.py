@@ -45,7 +45,8 @@ class TorchModel:
         self._module = module.float().train()
         self._init_scale = init_scale
         self._parameters: dict[str, Any] = dict(module.named_parameters())
-        self.row_width, self.leading_zeros = dim, 0
+        self.row_width = dim
+        self.leading_zeros = 0
         self._embedding = Embedding(layout, dim, lead=False)
         self._scratch = Scratch()
         self._pending: SavedForward[tuple[Any, Any]] = SavedForward()

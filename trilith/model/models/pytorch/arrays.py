@@ -50,8 +50,10 @@ class InputArrays:
         context: The histories that all examples share, which get only one row.
         """
         n = len(inputs.numbers)
-        spec, embedding = self.spec, self._embedding
-        ids, linear = self._scratch.matrix("ids", n, embedding.width), np.zeros(n, np.float32)
+        spec = self.spec
+        embedding = self._embedding
+        ids = self._scratch.matrix("ids", n, embedding.width)
+        linear = np.zeros(n, np.float32)
         if isinstance(inputs, Inputs):
             embedding.forward(inputs, linear, ids)
             tables = inputs.rows
@@ -65,7 +67,8 @@ class InputArrays:
             _row_indices(inputs, f, repeat=f.name not in context) for f in spec.history_fields
         ]
         for begin in range(0, max(n, 1), size):
-            rows, weights = slice(begin, begin + size), []
+            rows = slice(begin, begin + size)
+            weights = []
             arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
             for field, whole in zip(spec.history_fields, columns, strict=True):
                 column = whole.slice(slice(0, 1) if field.name in context else rows)
@@ -82,7 +85,8 @@ class InputArrays:
         for field, padded in zip(self.spec.history_fields, dhistories, strict=True):
             places = history_rows(inputs, field, len(rows[field.table])).reshape(-1)
             grads = _with_zero_row(rows[field.table])
-            none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
+            none = np.zeros(len(places), np.float32)
+            first = np.zeros(1, np.int64)
             out = grads.shape[1], 1, grads.reshape(-1)
             scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
             rows[field.table] = grads[:-1]
@@ -125,7 +129,8 @@ def _pad_lists(values: Any, column: FidColumn, history: FidField, padding: int) 
 
 def examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
     """Return whether all examples have the same values of the features in `spec.context`."""
-    spans, size = spec.layout.dense_slices, len(inputs.numbers)
+    spans = spec.layout.dense_slices
+    size = len(inputs.numbers)
     arrays: list[Any] = [inputs.numbers[:, spans[name]] for name in spec.context if name in spans]
     varying = spec.layout.fields
     if not isinstance(inputs, Inputs):

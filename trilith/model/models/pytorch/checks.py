@@ -92,7 +92,9 @@ class _ModuleChecker:
     """The startup checks of one module. A check that finds a workaround updates `spec`."""
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
-        self.spec, self._module, self._torch = spec, module, import_torch()
+        self.spec = spec
+        self._module = module
+        self._torch = import_torch()
         self._initial = {
             name: buffer.clone() for name, buffer in persistent_buffers(module).items()
         }
@@ -305,6 +307,7 @@ def _ends_with_sigmoid(node: Any) -> bool:
 
 
 def are_close(first: Any, second: Any) -> bool:
-    left, other = first.numpy(force=True), second.numpy(force=True)
+    left = first.numpy(force=True)
+    other = second.numpy(force=True)
     largest = np.abs(left[np.isfinite(left)]).max(initial=0)
     return np.allclose(left, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)

@@ -53,7 +53,8 @@ def loss_arguments(module_class: Any) -> frozenset[str] | None:
 
 def _synthetic_items(spec: ModuleSpec, n: int) -> ModuleItems:
     """Return the argument `items` for n synthetic examples, each with an item of its own."""
-    torch, sampled = import_torch(), 7
+    torch = import_torch()
+    sampled = 7
     ids = torch.arange(n + sampled)
     histories = {
         name: ids[:n, None].repeat(1, size) for name, size in spec.shapes.histories.items()
@@ -66,13 +67,16 @@ class ModuleLoss:
     """Computes a module's own loss as a sum over the batch."""
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
-        self._spec, self._module = spec, module
+        self._spec = spec
+        self._module = module
         self.arguments = loss_arguments(type(uncompiled(module))) or frozenset()
-        self._examples, self._has_slates = 0, False
+        self._examples = 0
+        self._has_slates = False
 
     def __call__(self, logits: Any, extras: Any, targets: Targets) -> Any:
         """Return the loss of `logits` ([n, labels]) as a scalar tensor. Raises ModelOptionsError."""
-        torch, n = import_torch(), len(logits)
+        torch = import_torch()
+        n = len(logits)
         self._check_targets(targets)
         # ModuleSpec.outputs() runs a single example twice, so its extras have two rows.
         rows = np.arange(max(n, 2)) % n

@@ -99,7 +99,8 @@ class ModuleModel:
 
     def __init__(self, spec: ModuleSpec, options: RunOptions, *, has_heads: bool) -> None:
         """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
-        self._options, self._has_heads = options, has_heads
+        self._options = options
+        self._has_heads = has_heads
         self._torch = import_torch()
         self._set_thread_count(1)
         self._spec, self._shared_spec = validate_spec(spec)
@@ -121,7 +122,8 @@ class ModuleModel:
         self._tower_methods: dict[Tower, _Method] = {}
         self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
         self.loss_arguments = self._loss.arguments
-        self.row_width, self.leading_zeros = 1 + spec.dim, 1
+        self.row_width = 1 + spec.dim
+        self.leading_zeros = 1
         self._arrays = InputArrays(self._spec)
         self._sampled_arrays: InputArrays | None = None
         self._pending: SavedForward[_Trace] = SavedForward()
@@ -246,12 +248,11 @@ class ModuleModel:
             pair.compare_with_all_variants(arrays, is_synthetic=False)
 
     def to_onnx(self, given: GraphInputs) -> Value:
-        spec, dims = self._spec, self._spec.shapes.dims
+        spec = self._spec
+        dims = self._spec.shapes.dims
         # A module may have no IDs apart from its histories.
-        flat, linear = (
-            [given.numbers.columns(0, 0)],
-            [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)],
-        )
+        flat = [given.numbers.columns(0, 0)]
+        linear = [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)]
         for name in spec.shapes.ids:
             flat.append(given.rows[name].columns(1, 1 + dims[name]))
             linear.append(given.rows[name].columns(0, 1))
@@ -313,7 +314,8 @@ class ModuleModel:
                 names = {*self._spec.layout.field_names} - histories.keys()
                 self._sampled_arrays = self._arrays.restricted_to(names)
             [arrays] = self._sampled_arrays.chunks(sampled, sampled.batch.size)
-            spec, tensors = self._sampled_arrays.spec, [*map(self._to_tensor, arrays)]
+            spec = self._sampled_arrays.spec
+            tensors = [*map(self._to_tensor, arrays)]
             leaves.extend(spec.enable_gradients(tensors))
             return spec.inputs([tensor.clone() for tensor in tensors], is_synthetic=is_warming_up())
 

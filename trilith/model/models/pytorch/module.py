@@ -60,7 +60,8 @@ def seeded_rng(seed: int, device: Any = None) -> Iterator[None]:
 
     The device becomes the current device of this thread.
     """
-    torch, seed = import_torch(), seed % (1 << 63)
+    torch = import_torch()
+    seed = seed % (1 << 63)
     backend: Any = device and getattr(torch, device.type, None)
     with _chance, ExitStack() as restore:
         restore.callback(torch.set_rng_state, torch.get_rng_state())
@@ -162,7 +163,8 @@ class ModuleSpec:
 
     @cached_property
     def shapes(self) -> ModuleShapes:
-        spans, vectors = self.layout.dense_slices, self.layout.vectors
+        spans = self.layout.dense_slices
+        vectors = self.layout.vectors
         dims = {f.name: self.layout.dim_of(f.table, self.dim) for f in self.layout.fields}
         id_dims = {dims[field.name] for field in self.id_fields}
         shapes = ModuleShapes(
@@ -206,7 +208,8 @@ class ModuleSpec:
 
     def inputs(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> ModuleInputs:
         flat, linear, dense, *lists = tensors
-        spans, shapes = self.layout.dense_slices, self.shapes
+        spans = self.layout.dense_slices
+        shapes = self.shapes
         end = 2 * len(shapes.histories)
         lengths = dict(zip(shapes.histories, lists[1:end:2], strict=True))
         x = ModuleInputs(
@@ -259,7 +262,8 @@ class ModuleSpec:
         self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
     ) -> tuple[Any, Any]:
         """Return logits(), and the module's extra output."""
-        torch, size = import_torch(), len(tensors[0])
+        torch = import_torch()
+        size = len(tensors[0])
         if size == 1:  # squeeze() would remove the batch dimension
             tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
@@ -281,7 +285,8 @@ class ModuleSpec:
         empty: The histories that are empty in the first example, by default all.
         """
         rng = np.random.default_rng(n)
-        dims, weights = self.shapes.dims, []
+        dims = self.shapes.dims
+        weights = []
         shapes = (
             (n, sum(dims[name] for name in self.shapes.ids)),
             (n,),

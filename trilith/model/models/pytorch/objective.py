@@ -40,7 +40,8 @@ def find_objective(
         return total.item(), torch.autograd.grad(total, logits)[0][:, label]
 
     mixed, gradient = evaluate(_POSITIONS == 0)
-    negative, positive = evaluate(0)[0], evaluate(1)[0]
+    negative = evaluate(0)[0]
+    positive = evaluate(1)[0]
     if negative == mixed == positive:
         return "retrieval"
     if not gradient.any():  # the loss uses only the extras, which cannot be shifted

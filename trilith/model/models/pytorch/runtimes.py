@@ -42,7 +42,8 @@ class _ServedModule:
     def __init__(self, spec: ModuleSpec) -> None:
         self.runtime: CheckedRuntime | None = None
         self.batches = itertools.count(1)
-        self._spec, self._key = spec, graph_key(spec)
+        self._spec = spec
+        self._key = graph_key(spec)
         self._is_settled = False
         self._loading = threading.Lock()
         # Forked processes inherit this file, so they share an export even without a writable store.

@@ -33,7 +33,10 @@ class Tower:
 
     def __init__(self, spec: ModuleSpec, module: Any, method: str, allowed: set[str]) -> None:
         """Try the method on synthetic inputs. Raises ModelOptionsError."""
-        self.spec, self._module, self._method, self._allowed = spec, module, method, allowed
+        self.spec = spec
+        self._module = module
+        self._method = method
+        self._allowed = allowed
         vectors = self._check(spec.synthetic_inputs(11, empty=()))
         with_empty = self._check(spec.synthetic_inputs(11))
         if vectors.isfinite().all() and not with_empty.isfinite().all():
@@ -46,7 +49,9 @@ class Tower:
 
     def __call__(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> Any:
         """Return the vectors of a batch. Raises ModelOptionsError."""
-        torch, method, n = import_torch(), self._method, len(tensors[0])
+        torch = import_torch()
+        method = self._method
+        n = len(tensors[0])
         if n == 1:  # squeeze() would remove the batch dimension
             doubled = [torch.cat([tensor, tensor]) for tensor in tensors]
             return self(doubled, is_synthetic=is_synthetic)[:1]
@@ -83,7 +88,8 @@ def build_towers(
             warn_once(f"{spec.path} has no {_QUERY}(self, x), so Recommend ignores {_ITEM}()")
         return None
     of_query, of_item = _split_features(features)
-    query, item = Tower(spec, module, _QUERY, of_query), Tower(spec, module, _ITEM, of_item)
+    query = Tower(spec, module, _QUERY, of_query)
+    item = Tower(spec, module, _ITEM, of_item)
     if query.size != item.size:
         raise spec.make_error(
             f"returns query vectors of size {query.size} and item vectors of size {item.size}; give them one size"

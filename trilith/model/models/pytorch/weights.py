@@ -43,7 +43,8 @@ class ModuleWeights:
     """
 
     def __init__(self, module: Any) -> None:
-        self._torch, self._module = import_torch(), module
+        self._torch = import_torch()
+        self._module = module
         self._parameters = self._find_parameters()
         self.size = sum(parameter.numel() for parameter in self._parameters.values())
         self._borrowed = self._find_borrowable() if self.size >= _LEAST_BORROWED else set()
@@ -101,7 +102,8 @@ class ModuleWeights:
             ends = [*map(autograd.graph.get_gradient_edge, ends)]
         with self.guard():
             gradients = autograd.grad(ends[:1], ends[1:], allow_unused=True)
-        arrays, seen = [], set()
+        arrays = []
+        seen = set()
         for tensor, gradient in zip(tensors, gradients, strict=True):
             dense = self._torch.zeros(tensor.shape) if gradient is None else gradient.to_dense()
             dense = dense.contiguous().cpu()
@@ -126,7 +128,8 @@ class ModuleWeights:
 
     def _find_borrowable(self) -> set[str]:
         """Return the names of the matrices, except those of which the module keeps a view."""
-        torch, layers = self._torch, [*self._module.modules()]
+        torch = self._torch
+        layers = [*self._module.modules()]
         if any(map(has_compiled_code, layers)):
             return set()  # the guard does not see its operations
         kept = [value for layer in layers for value in vars(layer).values()]
@@ -158,7 +161,8 @@ class ModuleWeights:
 
 def has_compiled_code(layer: Any) -> bool:
     """Return whether a layer, its class or its file has a result of torch.jit or torch.compile()."""
-    jit, scopes = import_torch().jit, (layer, type(layer), inspect.getmodule(type(layer)) or layer)
+    jit = import_torch().jit
+    scopes = (layer, type(layer), inspect.getmodule(type(layer)) or layer)
     return any(
         issubclass(type(value), jit.ScriptModule | jit.ScriptFunction)
         or (type(value) is FunctionType and "get_compiler_config" in vars(value))
