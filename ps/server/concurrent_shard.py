@@ -217,7 +217,7 @@ class ConcurrentShard:
         return predictions
 
     @contextmanager
-    def borrow(self, purpose: str = "per-example training") -> Iterator[Shard]:
+    def borrow(self, purpose: str) -> Iterator[Shard]:
         """Hold the lock while the caller changes the shard. Raises NotLeadingError unless this is the leader."""
         with self._lock:
             self._require_leader(purpose)

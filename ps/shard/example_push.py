@@ -33,7 +33,7 @@ _SCANNED_ROWS = 64
 
 
 class TrainedRows(Protocol):
-    """The rows that examples train: a Table, a working copy, or a table of several local shards."""
+    """The rows that examples train: a Table or a working copy."""
 
     spec: TableSpec
 

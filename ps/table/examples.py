@@ -91,7 +91,7 @@ def kalman_kernel_args(
     if placed is None:
         table = rows.arrays, rows.layout
         removed = rows.reserve_removals(rows.max_removals(fids.size))
-        lookups = lookup_buffers(rows, row_scratch_length(longest, order.longest))
+        lookups = _lookup_buffers(rows, row_scratch_length(longest, order.longest))
     else:
         table = rows.arrays._replace(words=placed.words), placed.layout
         removed = _NO_FIDS
@@ -174,7 +174,7 @@ def train_single_weight_rows(
         rows.epoch,
         rows.capacity_rows,
         rows.reserve_removals(rows.max_removals(fids.size)),
-        *lookup_buffers(rows, row_scratch_length(longest, order.longest)),
+        *_lookup_buffers(rows, row_scratch_length(longest, order.longest)),
         np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
         side_by_side,
         probabilities,
@@ -182,7 +182,7 @@ def train_single_weight_rows(
     return probabilities[order.scored]
 
 
-def lookup_buffers(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
+def _lookup_buffers(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
     """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
     if rows.recent is None:
         rows.recent = np.zeros(RECENT, dtype=np.uint64)
