@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import typer
+from typer.testing import CliRunner
 
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app as trilith
@@ -101,3 +102,11 @@ def test_a_shell_completes_commands_and_options(typed: str, completed: list[str]
         check=True,
     )
     assert found.stdout.split() == completed
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_shows_no_value_for_flags(name: str) -> None:
+    program, *words = name.split()
+    result = CliRunner().invoke(trilith if program == "trilith" else ps_admin, [*words, "--help"])
+    assert result.exit_code == 0
+    assert "<bool>" not in result.output

@@ -11,13 +11,12 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import typer
-from typer.core import TyperCommand
 
 from trilith.base.priority import allow_process_renice
 from trilith.base.rpc.listening import raise_open_file_limit
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cli.exit_codes import EXIT_CODES
-from trilith.cli.terminal.console_app import make_console_app, reflow_help
+from trilith.cli.terminal.console_app import ConsoleCommand, make_console_app, tidy_help
 from trilith.cli.terminal.standard_streams import run_command
 
 if TYPE_CHECKING:
@@ -35,54 +34,71 @@ Examples:
   trilith job reference features                  look up job file keys
 """
 
-# Each command's function or group of subcommands in trilith.cli, in the order of the help.
-_COMMANDS = {
-    "demo": "demo.demo",
-    "init": "init.init",
-    "train": "train.train",
-    "serve": "serve.serve",
-    "compare": "compare.compare",
-    "tune": "tune.tune",
-    "backtest": "backtest.backtest",
-    "join": "join.join",
-    "stop": "stop.stop",
-    "predict": "predict.predict",
-    "recommend": "recommend.recommend",
-    "load": "load.load",
-    "score": "score.score",
-    "explain": "explain.explain",
-    "evaluate": "evaluate.evaluate",
-    "promote": "models.promote",
-    "warm-up": "warm_up.warm_up",
-    "models": "models.models_app",
-    "items": "items.items_app",
-    "job": "job.job_app",
-    "events": "events.events_app",
+# The panels of the help, with each command's function or group of subcommands in trilith.cli.
+_PANELS = {
+    "Get started": {
+        "demo": "demo.demo",
+        "init": "init.init",
+        "job": "job.job_app",
+        "warm-up": "warm_up.warm_up",
+    },
+    "Run a job": {
+        "train": "train.train",
+        "serve": "serve.serve",
+        "join": "join.join",
+        "stop": "stop.stop",
+    },
+    "Evaluate and tune": {
+        "compare": "compare.compare",
+        "tune": "tune.tune",
+        "backtest": "backtest.backtest",
+        "evaluate": "evaluate.evaluate",
+    },
+    "Use a model": {
+        "predict": "predict.predict",
+        "recommend": "recommend.recommend",
+        "score": "score.score",
+        "explain": "explain.explain",
+        "load": "load.load",
+    },
+    "Manage models and data": {
+        "promote": "models.promote",
+        "models": "models.models_app",
+        "items": "items.items_app",
+        "events": "events.events_app",
+    },
 }
+_COMMAND_PANELS = {name: panel for panel, commands in _PANELS.items() for name in commands}
 
 
-class _OneLabelCommand(TyperCommand):
+class _OneLabelCommand(ConsoleCommand):
     """A command that rejects several labels. For other options, the last value wins."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = [part for word in args for part in word.split("=", 1)]
-        if len({value for option, value in pairwise(words) if option == "--label"}) > 1:
+        labels = {value for option, value in pairwise(words) if option == "--label"}
+        if len(labels) > 1:
             advice = "give this option once, and list several under `labels` in the job"
             raise typer.BadParameter(advice, ctx, param_hint="--label")
         return super().parse_args(ctx, args)
+
+
+# The commands that parse their arguments in a special way.
+_COMMAND_CLASSES: dict[str, type[ConsoleCommand]] = {"init": _OneLabelCommand}
 
 
 def _build_app(names: Iterable[str]) -> typer.Typer:
     """Return the application with these commands, and import only their modules."""
     app = make_console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
     for name in names:
-        module, _, attribute = _COMMANDS[name].partition(".")
+        panel = _COMMAND_PANELS[name]
+        module, _, attribute = _PANELS[panel][name].partition(".")
         command = getattr(import_module(f"trilith.cli.{module}"), attribute)
         if isinstance(command, typer.Typer):
-            app.add_typer(command, name=name)
+            app.add_typer(command, name=name, rich_help_panel=panel)
         else:
-            app.command(name, cls=_OneLabelCommand if name == "init" else None)(command)
-    reflow_help(app)
+            app.command(name, cls=_COMMAND_CLASSES.get(name), rich_help_panel=panel)(command)
+    tidy_help(app)
     return app
 
 
@@ -91,7 +107,7 @@ def __getattr__(name: str) -> typer.Typer:
     """Build `app`, the application with all commands, on first use."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return _build_app(_COMMANDS)
+    return _build_app(_COMMAND_PANELS)
 
 
 # Set before numpy loads. The matrices are small and all cores are already busy, so contending BLAS threads
@@ -108,4 +124,8 @@ def main() -> None:
     if os.getpid() == 1:
         # PID 1 in a container receives only the signals for which it has a handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    run_command(_build_app(_COMMANDS.keys() & sys.argv[1:2] or _COMMANDS))
+
+    # A command starts faster without the imports of the others. The main help needs them all.
+    first_argument = sys.argv[1] if len(sys.argv) > 1 else ""
+    names = [first_argument] if first_argument in _COMMAND_PANELS else list(_COMMAND_PANELS)
+    run_command(_build_app(names))

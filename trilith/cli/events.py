@@ -59,7 +59,7 @@ def append(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help=f"File format: {FORMATS_TEXT}. Default: inferred from the file name.",
+            help=f"File format: {FORMATS_TEXT}. Default: inferred from the content, or else the file name.",
         ),
     ] = None,
     *,

@@ -38,7 +38,7 @@ HeldPart = Annotated[
     typer.Option(
         "--part",
         metavar="K/N",
-        help="With --frozen, serve embedding shard K of N to servers started with --parts. Clients "
+        help="With --frozen, serve part K of N of the embeddings to servers started with --parts. Clients "
         "cannot call it.",
     ),
 ]
@@ -48,7 +48,7 @@ PartAddresses = Annotated[
         "--parts",
         metavar="HOST:PORT[,HOST:PORT]",
         help="With --frozen, fetch embeddings from servers started with --part. Give this option once "
-        "per shard, in order, listing that shard's servers.",
+        "per part, in order, listing that part's servers.",
     ),
 ]
 

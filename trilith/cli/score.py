@@ -68,7 +68,7 @@ def score(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help=f"Input format: {FORMATS_TEXT}. Default: inferred from the file name.",
+            help=f"Input format: {FORMATS_TEXT}. Default: inferred from the content, or else the file name.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,

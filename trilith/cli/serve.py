@@ -97,14 +97,14 @@ def serve(
 
     \b
     Examples:
-      trilith serve examples/movielens-fm.yaml
+      trilith serve examples/custom-csv.yaml
       trilith serve my-job.yaml --http 127.0.0.1:8080 --wait
       trilith serve my-job.yaml --cluster auto --replace
       trilith serve my-job.yaml --frozen
       trilith serve my-job.yaml --frozen --snapshot before-launch --listen 127.0.0.1:8600
       trilith serve my-job.yaml --frozen --part 1/2 --listen 127.0.0.1:8601
       trilith serve my-job.yaml --frozen --parts 127.0.0.1:8601 --parts 127.0.0.1:8602
-      trilith predict --target 127.0.0.1:8500 --context user_id=42 --candidates movie_id=1
+      trilith predict --target 127.0.0.1:8500 --context reader=anna --candidates recipe=r01
     """
     options = FrozenOptions(epoch, listen, part, parts)
     if not frozen and options != FrozenOptions(None, None):

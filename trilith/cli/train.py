@@ -90,7 +90,7 @@ def train(
 
     \b
     Examples:
-      trilith train examples/movielens-fm.yaml
+      trilith train examples/custom-csv.yaml
       trilith train examples/criteo-deepfm.yaml --json runs/criteo.json --report runs/criteo.html
       trilith train examples/synthetic.yaml --max-examples 1000000 --digest --plain
       trilith train my-job.yaml --predictions runs/predictions.parquet

@@ -18,7 +18,7 @@ from trilith.cli.admin.operations import (
 )
 from trilith.cli.admin.snapshot import export, list_, prune, snapshot_app, verify
 from trilith.cli.admin.status import status, tables, top
-from trilith.cli.terminal.console_app import make_console_app, reflow_help
+from trilith.cli.terminal.console_app import make_console_app, tidy_help
 from trilith.cli.terminal.standard_streams import run_command
 
 _HELP = """Inspect and operate a running job, or its checkpoint store while no job is running.
@@ -34,13 +34,22 @@ Examples:
   ps-admin pause training
 """
 
+# The panels of the help.
+_STATUS = "Status"
+_OPERATIONS = "Operations on a running job"
+_STORE_OPERATIONS = "Operations on a running job or a store"
+_CHECKPOINTS = "Checkpoints"
+
 app = make_console_app("ps-admin", help_text=_HELP, exit_codes=EXIT_CODES)
-_STATUS, _OPERATIONS, _CHECKPOINTS = "Status", "Operations on a running job", "Checkpoints"
 for command in (status, top, tables):
     app.command(rich_help_panel=_STATUS)(command)
 app.add_typer(inspect_app, name="inspect", rich_help_panel=_STATUS)
-for command in (rollback, restore, reshard, scale, failover, pause, resume, expire, forget, cancel):
+
+for command in (rollback, restore, scale, failover, pause, resume, expire, cancel):
     app.command(rich_help_panel=_OPERATIONS)(command)
+for command in (reshard, forget):
+    app.command(rich_help_panel=_STORE_OPERATIONS)(command)
+
 app.add_typer(snapshot_app, name="snapshot", rich_help_panel=_CHECKPOINTS)
 app.command(rich_help_panel=_CHECKPOINTS)(diff)
 # Shortcuts for frequently used snapshot commands.
@@ -50,7 +59,7 @@ app.command("prune", rich_help_panel=_CHECKPOINTS)(prune)
 app.command("export", rich_help_panel=_CHECKPOINTS)(export)
 
 
-reflow_help(app)
+tidy_help(app)
 
 
 def main() -> None:

@@ -30,8 +30,7 @@ EXIT_CODES = (
     "Exit codes: 0 success; 1 failure; 2 usage error; 3 the job is not running or is unreachable; 4 "
     "rejected (not confirmed, wrong token, or store locked by another process); 5 damaged file in the "
     'store; 130 interrupted by Ctrl-C. With --json, errors are printed as {"error": CLASS, "message": '
-    '..., "exit_code": ...}, and results have the fields of the classes in '
-    "trilith.cluster.coordinator.reports and trilith.cluster.admin.offline.reports."
+    '..., "exit_code": ...}. docs/reference/operations.md lists the main members of the results.'
 )
 
 

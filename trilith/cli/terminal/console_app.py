@@ -1,9 +1,34 @@
 """The help, exit codes and --version option that the console scripts share."""
 
 import inspect
-from typing import Annotated
+from collections.abc import Iterable
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup, TyperOption
+
+
+class ConsoleCommand(TyperCommand):
+    """A command whose help shows no value for flags."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _hide_flag_types(self.get_params(ctx))
+        super().format_help(ctx, formatter)
+
+
+class _ConsoleGroup(TyperGroup):
+    """A group of commands whose help shows no value for flags."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _hide_flag_types(self.get_params(ctx))
+        super().format_help(ctx, formatter)
+
+
+def _hide_flag_types(parameters: Iterable[object]) -> None:
+    """Keep typer from printing `<bool>` after each flag, because `--quiet true` is an error."""
+    for parameter in parameters:
+        if isinstance(parameter, TyperOption) and parameter.is_flag:
+            parameter.metavar = ""
 
 
 def make_console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
@@ -46,25 +71,31 @@ def make_console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typ
 _AS_WRITTEN = "\b\n"
 
 
-def reflow_help(app: typer.Typer) -> None:
-    """Join the lines of each help paragraph, because typer would keep the source's line breaks."""
+def tidy_help(app: typer.Typer) -> None:
+    """Reflow the help of an app and all its subcommands, and hide the types of their flags."""
+    app.info.cls = _ConsoleGroup
     for command in app.registered_commands:
+        if command.cls is TyperCommand:
+            command.cls = ConsoleCommand
         command.help = _reflow_text(command.help or inspect.getdoc(command.callback))
     for info in (app.info, app.registered_callback):
         if info is not None and isinstance(info.help, str):
             info.help = _reflow_text(info.help)
     for group in app.registered_groups:
         if group.typer_instance is not None:
-            reflow_help(group.typer_instance)
+            tidy_help(group.typer_instance)
 
 
 def _reflow_text(text: str | None) -> str:
+    """Join the lines of each paragraph, because typer would keep the source's line breaks."""
     first, *others = inspect.cleandoc(text or "").split("\n\n")
-    found = [" ".join(first.split())]
+    paragraphs = [" ".join(first.split())]
     for paragraph in others:
         if not paragraph.startswith(_AS_WRITTEN):
-            found.append(" ".join(paragraph.split()))
+            paragraphs.append(" ".join(paragraph.split()))
             continue
         # After the first paragraph, typer strips the indentation of every line but the first.
-        found.append(paragraph if len(found) == 1 else paragraph.removeprefix(_AS_WRITTEN))
-    return "\n\n".join(found)
+        paragraphs.append(
+            paragraph if len(paragraphs) == 1 else paragraph.removeprefix(_AS_WRITTEN)
+        )
+    return "\n\n".join(paragraphs)
