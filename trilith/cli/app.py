@@ -16,6 +16,7 @@ from trilith.base.priority import allow_process_renice
 from trilith.base.rpc.listening import raise_open_file_limit
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cli.exit_codes import EXIT_CODES
+from trilith.cli.json_output import JsonResultsCommand
 from trilith.cli.terminal.console_app import ConsoleCommand, make_console_app, tidy_help
 from trilith.cli.terminal.standard_streams import run_command
 
@@ -84,7 +85,12 @@ class _OneLabelCommand(ConsoleCommand):
 
 
 # The commands that parse their arguments in a special way.
-_COMMAND_CLASSES: dict[str, type[ConsoleCommand]] = {"init": _OneLabelCommand}
+_COMMAND_CLASSES: dict[str, type[ConsoleCommand]] = {
+    "init": _OneLabelCommand,
+    "train": JsonResultsCommand,
+    "compare": JsonResultsCommand,
+    "backtest": JsonResultsCommand,
+}
 
 
 def _build_app(names: Iterable[str]) -> typer.Typer:

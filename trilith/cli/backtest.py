@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import Exit, exit_on_error
+from trilith.cli.json_output import write_json_results
 from trilith.cli.options import JobFile, KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
-from trilith.cli.output_files import check_outputs, write_output
+from trilith.cli.output_files import check_outputs
 from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ def backtest(
             typer.echo(line)
         if json_file is not None:
             whole = {"job": plan.name, **asdict(found), "recipe": recipe}
-            write_output(json_file, json.dumps(whole, indent=2) + "\n")
+            write_json_results(json_file, json.dumps(whole, indent=2))
         if not no_report or report is not None:
             usual = Path("runs", plan.name, "backtest.html")
             write_report_page(backtest_page(title, found), report, usual)

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import exit_on_error
+from trilith.cli.json_output import write_json_results
 from trilith.cli.options import KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
-from trilith.cli.output_files import check_outputs, write_output
+from trilith.cli.output_files import check_outputs
 from trilith.cli.report_file import NoReport, write_report_page
 
 if TYPE_CHECKING:
@@ -244,4 +245,4 @@ def _write_json(
         "loss_name": found.loss_name,
         "settings": settings,
     }
-    write_output(file, json.dumps(whole, indent=2) + "\n")
+    write_json_results(file, json.dumps(whole, indent=2))

@@ -88,8 +88,9 @@ MetricsFile = Annotated[
     Path | None,
     typer.Option(
         "--json",
-        metavar="FILE",
-        help="Write all metrics to this JSON file.",
+        metavar="[FILE]",
+        help="Write all metrics to this JSON file. Without FILE, print them as JSON, and send all "
+        "other output to standard error.",
         dir_okay=False,
         writable=True,
     ),

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.base.metrics import declared_metrics
-from trilith.cli.output_files import write_output
+from trilith.cli.json_output import write_json_results
 from trilith.cli.terminal.console import make_console
 from trilith.job.model_recipe import format_recipe
 from trilith.worker.counters import TrainingCounters
@@ -55,7 +55,7 @@ def show_run_results(found: dict[str, Any], json_file: Path | None) -> None:
     if reason := found.get("idle_workers_reason"):
         screen.print(Text(f"Some workers were idle: {reason}."), soft_wrap=True)
     if json_file is not None:
-        write_output(json_file, json.dumps(found, indent=2, allow_nan=False) + "\n")
+        write_json_results(json_file, json.dumps(found, indent=2, allow_nan=False))
 
 
 def show_recipe(screen: Console, facts: dict[str, Any]) -> None:

@@ -1,0 +1,49 @@
+"""`--json` writes the results to a file, or without a file to standard output."""
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.chdir(tmp_path)
+    return str(write_job(tmp_path, source={"format": "synthetic", "records": 1_000}))
+
+
+@pytest.mark.parametrize("later", [[], ["-q"], ["--report", "report.html"]])
+def test_train_prints_only_json_without_a_file(job: str, later: list[str]) -> None:
+    result = CliRunner().invoke(app, ["train", job, "--json", *later])
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout)["examples"] == 1_000
+    assert "progressive AUC" in result.stderr
+    assert not Path("<stdout>").exists()
+
+
+@pytest.mark.parametrize("option", [["--json", "out.json"], ["--json=out.json"]])
+def test_train_writes_the_file_and_prints_its_tables(job: str, option: list[str]) -> None:
+    result = CliRunner().invoke(app, ["train", *option, job])
+    assert result.exit_code == 0, result.output
+    assert json.loads(Path("out.json").read_text())["examples"] == 1_000
+    assert "progressive AUC" in result.stdout
+
+
+def test_compare_prints_only_json_without_a_file(job: str) -> None:
+    options = ["--vary", "train.seed=1,2", "--processes", "1"]
+    result = CliRunner().invoke(app, ["compare", job, "--json", *options])
+    assert result.exit_code == 0, result.output
+    assert len(json.loads(result.stdout)["settings"]) == 2
+
+
+def test_a_missing_job_file_leaves_standard_output_empty() -> None:
+    result = CliRunner().invoke(app, ["train", "missing.yaml", "--json"])
+    assert result.exit_code == 2
+    assert not result.stdout
+    assert "missing.yaml" in result.stderr
