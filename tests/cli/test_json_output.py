@@ -47,3 +47,24 @@ def test_a_missing_job_file_leaves_standard_output_empty() -> None:
     assert result.exit_code == 2
     assert not result.stdout
     assert "missing.yaml" in result.stderr
+
+
+def test_tune_lists_its_trials_best_first(job: str) -> None:
+    pytest.importorskip("optuna", reason="needs the tune extra")
+    options = ["--search", "train.batch_size=8..64", "--trials", "2", "--processes", "1"]
+    result = CliRunner().invoke(app, ["tune", job, *options, "--json"])
+    assert result.exit_code == 0, result.output
+
+    results = json.loads(result.stdout)
+    losses = [setting["loss"] for setting in results["settings"]]
+    assert len(losses) == 3  # with the unchanged job
+    assert losses == sorted(losses)
+    assert (results["job_file"] is not None) == Path("job-tuned.yaml").exists()
+
+
+def test_tune_does_not_write_json_over_the_job_file(job: str) -> None:
+    pytest.importorskip("optuna", reason="needs the tune extra")
+    before = Path(job).read_text()
+    options = ["--search", "train.batch_size=8..64", "--processes", "1"]
+    assert CliRunner().invoke(app, ["tune", job, *options, "--json", job]).exit_code == 2
+    assert Path(job).read_text() == before

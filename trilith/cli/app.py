@@ -89,6 +89,7 @@ _COMMAND_CLASSES: dict[str, type[ConsoleCommand]] = {
     "init": _OneLabelCommand,
     "train": JsonResultsCommand,
     "compare": JsonResultsCommand,
+    "tune": JsonResultsCommand,
     "backtest": JsonResultsCommand,
 }
 

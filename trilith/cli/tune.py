@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import os
 from functools import partial
 from pathlib import Path  # typer reads it
@@ -11,7 +13,8 @@ import typer
 
 from trilith.cli.compare import Processes, open_learner_server, run_comparison
 from trilith.cli.exit_codes import exit_on_error
-from trilith.cli.options import JobFile, KeepGoing, Plain, Quiet
+from trilith.cli.json_output import write_json_results
+from trilith.cli.options import JobFile, KeepGoing, MetricsFile, Plain, Quiet
 from trilith.cli.output_files import check_outputs, is_foreign_file, write_output
 from trilith.cluster.errors import RunError
 
@@ -63,6 +66,7 @@ def tune(
         typer.Option(min=1, help="Maximum records to train each trial on."),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Random seed for the search.")] = 0,
+    json_file: MetricsFile = None,
     processes: Processes = None,
     keep_going: KeepGoing = False,
     plain: Plain = False,
@@ -94,7 +98,7 @@ def tune(
 
         target = out or job_file.with_name(f"{job_file.stem}-tuned.yaml")
         _check_output_path(job_file, target)
-        check_outputs(job_file, target)
+        check_outputs(job_file, target, json_file)
         if out is None and is_foreign_file(target, "trilith tune"):
             raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
         dimensions = [parse_dimension(option) for option in search]
@@ -123,6 +127,8 @@ def tune(
             if found:
                 _print_trials(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
                 _write_tuned_job(job_file, target, found)
+                if json_file is not None:
+                    _write_json(json_file, target, found)
     raise typer.Exit(signals.exit_code)
 
 
@@ -189,3 +195,23 @@ def _write_tuned_job(job_file: Path, target: Path, found: Sequence[SearchTrial])
     write_output(target, text)
     load_job(target)
     typer.echo(f"job file: {target}")
+
+
+def _write_json(json_file: Path, tuned_job: Path, ranked: Sequence[SearchTrial]) -> None:
+    """Write all trials, best first, and the path of the tuned job file if one was written."""
+    best = ranked[0]
+    settings = [
+        {
+            "setting": entry.trial.name,
+            "changes": {".".join(map(str, key)): value for key, value in entry.changes.items()},
+            "loss": entry.loss if math.isfinite(entry.loss) else None,
+            "stopped_early": entry.trial.stopped_with is not None,
+        }
+        for entry in ranked
+    ]
+    results = {
+        "job_file": str(tuned_job) if best.changes else None,
+        "loss_name": best.trial.plan.train.metrics.loss_name,
+        "settings": settings,
+    }
+    write_json_results(json_file, json.dumps(results, indent=2))
