@@ -11,6 +11,7 @@ from tests.cluster.recipes import run
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import Process, start
+from tests.ports import free_port
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
@@ -121,6 +122,8 @@ def test_embedding_shards_loaded_from_the_store_partition_the_rows(tmp_path: Pat
         (("--frozen",), 2, "needs a checkpoint store"),
         (("--frozen", "--store", "{folder}"), 2, "is not a store"),
         (("--frozen", "--from", "3"), 2, "--from is only for training"),
+        (("--listen", "127.0.0.1:0", "--cluster", "local"), 2, "--listen does not work"),
+        (("--listen", "127.0.0.1:port"), 2, "serve.listen"),
         (("--epoch", "3"), 2, "require --frozen"),
         (("--part", "1/2"), 2, "require --frozen"),
         (("--frozen", "--part", "3/2"), 2, "there is no part 3/2"),
@@ -134,3 +137,11 @@ def test_invalid_options_are_rejected(
     result = run("serve", write_job(tmp_path), *given)
     assert result.exit_code == code
     assert said in " ".join(result.output.replace("│", " ").split())
+
+
+def test_listen_also_overrides_the_address_of_a_training_server(
+    start: type[Process], tmp_path: Path
+) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    server = start("serve", write_job(tmp_path), "--listen", address, "--plain")
+    server.wait_for(f"serving small on {address}")

@@ -28,8 +28,8 @@ Listen = Annotated[
     typer.Option(
         "--listen",
         metavar="HOST:PORT",
-        help="Address to listen on with --frozen. Default: serve.listen from the job file, or a free "
-        "port if that is in use.",
+        help="Serve gRPC at this address. Default: serve.listen from the job file, or with --frozen a "
+        "free port if that is in use.",
     ),
 ]
 

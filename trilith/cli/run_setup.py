@@ -60,13 +60,14 @@ def load_job_for_serving(
     job_file: Path,
     *,
     http: str | None,
+    listen: str | None = None,
     replicas: int | None = None,
     shares_ports: bool = False,
     trains: bool = False,
 ) -> Iterator[LoadedJob]:
     """Load a job file, and answer health checks on the job's ports until the real servers start.
 
-    Call this before starting any thread, because it may fork. `http` and `replicas` override the job file.
+    Call this before starting any thread, because it may fork. `http`, `listen` and `replicas` override the job file.
     `trains` is True if this process will also train.
     """
     from trilith.base.system import has_memory_files
@@ -80,6 +81,8 @@ def load_job_for_serving(
     document = read_document(job_file, os.environ)
     if http is not None:
         document = document.with_value(("serve", "http"), http)
+    if listen is not None:
+        document = document.with_value(("serve", "listen"), listen)
     job = validate_job(document, os.environ)
     require_compatible(job.document)
     config = resolve_serve_section(job, replicas)

@@ -107,10 +107,8 @@ def serve(
       trilith predict --target 127.0.0.1:8500 --context reader=anna --candidates recipe=r01
     """
     options = FrozenOptions(epoch, listen, part, parts)
-    if not frozen and options != FrozenOptions(None, None):
-        raise typer.BadParameter(
-            "--epoch, --snapshot, --listen, --part and --parts require --frozen"
-        )
+    if not frozen and options != FrozenOptions(checkpoint=None, listen=listen):
+        raise typer.BadParameter("--epoch, --snapshot, --part and --parts require --frozen")
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None and replace:
         raise typer.BadParameter(
@@ -123,6 +121,10 @@ def serve(
         raise typer.BadParameter(
             "--http and --wait do not work with --cluster; set serve.http in the job file, and deploy "
             "with --replace"
+        )
+    elif listen is not None and not frozen:
+        raise typer.BadParameter(
+            "--listen does not work with --cluster; set serve.listen in the job file"
         )
     if wait and (from_epoch is not None or reset):
         raise typer.BadParameter(
@@ -171,7 +173,9 @@ def serve(
             )
             serve_on_cluster(shipped, where, replace=replace)
         else:
-            with load_job_for_serving(job_file, http=http, shares_ports=wait, trains=True) as job:
+            with load_job_for_serving(
+                job_file, http=http, listen=listen, shares_ports=wait, trains=True
+            ) as job:
                 plan = build_plan(
                     job, store=store, init_from=init_from, keep_going=keep_going, follow=True
                 )
