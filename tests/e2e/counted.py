@@ -1,4 +1,4 @@
-"""What a model with statistics has counted."""
+"""Read the statistics that a model has counted."""
 
 from __future__ import annotations
 

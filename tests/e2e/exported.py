@@ -1,4 +1,4 @@
-"""An export to ONNX, held against Predict."""
+"""Compare the predictions of an ONNX export with those of Predict."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job whose services all ask for a token and TLS, and a search for its secrets where they must not be."""
+"""A job whose services all require a token and TLS, and a check for leaks of its secrets."""
 
 from __future__ import annotations
 

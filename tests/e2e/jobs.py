@@ -1,4 +1,4 @@
-"""Job files for the tests of cluster/, and the making of small ones."""
+"""Write small job files for tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans made by hand: small synthetic streams and one of every kind of model."""
+"""Build plans without job files, for small synthetic streams and every kind of model."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The trilith command as a process of its own, for tests that send it signals or talk to it.
+"""Run the trilith command in a separate process, for tests that send it signals or requests.
 
-It is forked from a server that has its imports and kernels, which saves two seconds of a core each time. What it imports is
-tried with processes that are started anew (test_process.py), and so are descriptors that are closed before Python begins
-(test_standard_streams.py).
+The process is forked from a server that has loaded the imports and kernels, which saves two CPU seconds each time.
+Tests of imports (test_process.py) and of descriptors that are closed at startup (test_standard_streams.py) start
+fresh processes instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Jobs whose models are served side by side, and users who ask them."""
+"""Jobs whose models are served side by side, and clients that send them requests."""
 
 from __future__ import annotations
 

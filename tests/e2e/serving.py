@@ -1,4 +1,4 @@
-"""A job of this process that serves and learns, for as long as a test asks it."""
+"""Run a job that trains and serves in this process, for the duration of a test."""
 
 from __future__ import annotations
 

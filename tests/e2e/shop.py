@@ -1,4 +1,4 @@
-"""A small shop whose log has a column for each kind of feature, and what is learned from it."""
+"""A small shop's log with a column for each kind of feature, and the models that train on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pages of reports: what they load, and what their charts tell the browser."""
+"""Parse HTML reports for the resources that they load and the data of their charts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A base and a job over it, in one folder."""
+"""Create a base model and a job that trains on top of it, in one folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A log that has some events twice, and a job that learns from it."""
+"""A log with duplicate events, and a job that trains on it."""
 
 from __future__ import annotations
 

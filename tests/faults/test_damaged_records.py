@@ -1,6 +1,6 @@
-"""Mutated records and files of every format: a record costs itself only, a file ends in a SourceError.
+"""In every format, a damaged record does not affect other records, and an unreadable file raises SourceError.
 
-A bounded share runs here; all of them with TRILITH_FAULTS=1 (make faults).
+The tests use a small sample, or a large one with TRILITH_FAULTS=1 (make faults).
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.file_access.reader import Reader
 
-ALL = "TRILITH_FAULTS" in os.environ
-# Of these, every second one is mutated.
-_RECORDS = 220_000 if ALL else 4_000
-_FILES = 4_000 if ALL else 200
+_IS_FULL_RUN = "TRILITH_FAULTS" in os.environ
+# About half of these records are mutated.
+_RECORDS = 220_000 if _IS_FULL_RUN else 4_000
+_FILES = 4_000 if _IS_FULL_RUN else 200
 _FILE_RECORDS = 2_000
 _COLUMNS = ["ts", "user", "price", "tags", "click"]
 _READERS: dict[str, Reader] = {
@@ -47,8 +47,8 @@ _READERS: dict[str, Reader] = {
     "jsonl": JsonLinesReader(select=[*_COLUMNS, "user.id"], chunk_rows=500),
     "jsonl-all": JsonLinesReader(chunk_rows=500),
 }
-# What users' data and broken writers have in it.
-_ODDITIES = [
+# Byte sequences that occur in messy data, or that faulty writers produce.
+_AWKWARD_BYTES = [
     b'"', b"'", b"\\", b",", b"::", b"\t", b"\r", b"\0", b"\xff", b"\xed\xa0\xbd", b"\\ud83d", b"\\u0000",
     b"{", b"}", b"[", b"]", b"null", b"NaN", b"-Infinity", b"1e999", b"18446744073709551616", b"9" * 5_000,
     b'{"id": 7}', b'["a", 1, null]', b"true", b"", b" ", b"\x1f", b"\xef\xbb\xbf", "é😀".encode(), b"[" * 3_000,
@@ -56,14 +56,14 @@ _ODDITIES = [
 
 
 def seeded_rng() -> random.Random:
-    """A failure shows the seed."""
+    """Return a random generator, and print its seed so that a failure can be reproduced."""
     seed = seed_of()
     print(f"seed {seed}")
     return random.Random(seed)  # noqa: S311
 
 
-def record(kind: str, rng: random.Random) -> bytes:
-    """A record as it should be."""
+def valid_record(kind: str, rng: random.Random) -> bytes:
+    """Return a valid record in the given format."""
     user, price = f"u{rng.randrange(99)}", rng.randrange(10_000) / 100
     values = [1_700_000_000 + rng.randrange(9_999), user, price, "a|b", rng.randrange(2)]
     if kind.startswith("jsonl"):
@@ -72,14 +72,14 @@ def record(kind: str, rng: random.Random) -> bytes:
 
 
 def mutated(text: bytes, rng: random.Random) -> bytes:
-    """The record after one to three accidents, on one line still."""
+    """Apply one to three random edits to a record, and keep it on one line."""
     for _ in range(rng.randint(1, 3)):
-        at = rng.randint(0, len(text))
-        end = rng.choice([at, at + 1, at + rng.randrange(20), len(text)])
-        put = rng.choice(
-            [*_ODDITIES, rng.randbytes(rng.randrange(4)), text[rng.randint(0, at) : at]]
+        start = rng.randint(0, len(text))
+        end = rng.choice([start, start + 1, start + rng.randrange(20), len(text)])
+        replacement = rng.choice(
+            [*_AWKWARD_BYTES, rng.randbytes(rng.randrange(4)), text[rng.randint(0, start) : start]]
         )
-        text = text[:at] + put + text[end:]
+        text = text[:start] + replacement + text[end:]
     return text.replace(b"\n", b"")
 
 
@@ -91,7 +91,7 @@ def test_every_mutated_record_is_parsed_or_rejected(kind: str, tmp_path: Path) -
         b"" if kind == "dat" or kind.startswith("jsonl") else ",".join(_COLUMNS).encode() + b"\n"
     )
     for _ in range(_RECORDS // _FILE_RECORDS):
-        lines = [record(kind, rng) for _ in range(_FILE_RECORDS)]
+        lines = [valid_record(kind, rng) for _ in range(_FILE_RECORDS)]
         bad = {i for i in range(_FILE_RECORDS) if rng.random() < 0.5}
         lines = [mutated(line, rng) if i in bad else line for i, line in enumerate(lines)]
         path = tmp_path / "x"
@@ -99,9 +99,9 @@ def test_every_mutated_record_is_parsed_or_rejected(kind: str, tmp_path: Path) -
         [file] = find_files(str(path))
         chunks = list(_READERS[kind].read(file, 0))
         for chunk in chunks:
-            known = {*chunk.offsets.tolist(), *(rejected.offset for rejected in chunk.rejected)}
-            assert known <= set(range(chunk.span.begin, chunk.span.end))
-            assert len(known) + chunk.skipped == chunk.span.end - chunk.span.begin
+            offsets = {*chunk.offsets.tolist(), *(rejected.offset for rejected in chunk.rejected)}
+            assert offsets <= set(range(chunk.span.begin, chunk.span.end))
+            assert len(offsets) + chunk.skipped == chunk.span.end - chunk.span.begin
             chunk.columns.validate(full=True)
             reasons.update(rejected.reason for rejected in chunk.rejected)
         rejected = {rejected.offset for chunk in chunks for rejected in chunk.rejected}
@@ -112,8 +112,8 @@ def test_every_mutated_record_is_parsed_or_rejected(kind: str, tmp_path: Path) -
     assert len(reasons) < 20, reasons
 
 
-def is_text(value: bytes) -> bool:
-    """Whether bytes are UTF-8."""
+def is_utf8(value: bytes) -> bool:
+    """Return whether the bytes are valid UTF-8."""
     try:
         value.decode()
     except UnicodeDecodeError:
@@ -122,7 +122,7 @@ def is_text(value: bytes) -> bool:
 
 
 def write_columnar(path: Path, table: pa.Table, rng: random.Random) -> None:
-    """The table as a Parquet or Feather file with any compression."""
+    """Write the table as a Parquet or Feather file with a random compression."""
     if path.suffix == ".parquet":
         pq.write_table(
             table, path, row_group_size=700, compression=rng.choice(["none", "snappy", "zstd"])
@@ -159,7 +159,7 @@ def test_columnar_record_with_invalid_utf8_is_rejected(suffix: str, tmp_path: Pa
         for chunk in chunks:
             assert_chunk_consistent(chunk)
         assert {rejected.offset for chunk in chunks for rejected in chunk.rejected} == {
-            i for i in range(_FILE_RECORDS) if not all(map(is_text, [users[i], *tags[i]]))
+            i for i in range(_FILE_RECORDS) if not all(map(is_utf8, [users[i], *tags[i]]))
         }
 
 
@@ -177,13 +177,13 @@ def test_a_damaged_file_gives_whole_chunks_or_a_source_error(suffix: str, tmp_pa
     kind = ParquetReader if suffix == "parquet" else ArrowReader
     readers = [kind(), kind(select=["seen.name", "tags", "kind"], chunk_rows=50)]
     path = tmp_path / f"x.{suffix}"
-    ends: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
     for _ in range(_FILES):
         write_columnar(path, table, rng)
         data = bytearray(path.read_bytes())
         for _ in range(rng.randint(1, 3)):
-            at = rng.randrange(len(data))
-            data[at : at + rng.randrange(9)] = rng.choice(
+            start = rng.randrange(len(data))
+            data[start : start + rng.randrange(9)] = rng.choice(
                 [rng.randbytes(8), b"\xff" * 8, bytes(8), b""]
             )
         path.write_bytes(data)
@@ -191,7 +191,7 @@ def test_a_damaged_file_gives_whole_chunks_or_a_source_error(suffix: str, tmp_pa
         try:
             for chunk in rng.choice(readers).read(file, 0):
                 assert_chunk_consistent(chunk)
-            ends["read"] += 1
+            outcomes["read"] += 1
         except SourceError:
-            ends["damaged"] += 1
-    assert ends["damaged"] > _FILES // 4
+            outcomes["damaged"] += 1
+    assert outcomes["damaged"] > _FILES // 4

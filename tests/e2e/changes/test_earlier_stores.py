@@ -1,6 +1,6 @@
-"""Stores from before today's defaults: a job that says nothing goes on as it began.
+"""A store that predates the current defaults keeps its settings, unless the job overrides them.
 
-What earlier code did by default is spelled out here, so that today's code writes such stores.
+The tests set the earlier defaults explicitly, so that the current code writes such stores.
 """
 
 from __future__ import annotations

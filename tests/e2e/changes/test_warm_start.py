@@ -1,4 +1,4 @@
-"""A new model that begins with another one's: what fits goes over, what does not is named."""
+"""A warm start copies the compatible weights of another model, and reports the incompatible ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The closed loop with statistics: requests name ids alone, or what they know, and what was served is learned from."""
+"""A closed loop trains on the statistics that it served, whether the server or the request supplied them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole job over HTTP: curl, Node and PHP get predictions and send feedback; events, and the best of all items."""
+"""Clients in curl, Node and PHP use a job over HTTP for predictions, feedback, events and recommendations."""
 
 from __future__ import annotations
 

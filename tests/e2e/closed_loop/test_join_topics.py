@@ -1,4 +1,4 @@
-"""trilith join over topics of a broker, started several times."""
+"""`trilith join` joins Kafka topics across restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What was last said of an id stands in where an example does not say it: in training as in a plain replay, and in requests."""
+"""An ID's latest stored attribute fills in a missing value, in training and in requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records that say what was known of their ids: it is believed, and only what they leave open is filled in."""
+"""Statistics that a record supplies are used unchanged, and only the missing ones are filled in."""
 
 from __future__ import annotations
 

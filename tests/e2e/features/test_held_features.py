@@ -1,4 +1,4 @@
-"""What was true of the moment alone, such as a position, is learned from and says nothing in a request."""
+"""Features such as the display position are used in training, but do not affect served predictions."""
 
 from __future__ import annotations
 

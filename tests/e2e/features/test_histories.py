@@ -1,4 +1,4 @@
-"""What somebody acted on last, as a feature: the same as a plain replay of the stream, in training and for requests that name ids alone."""
+"""History features match a reference replay of the stream, in training and in requests that carry only IDs."""
 
 from __future__ import annotations
 

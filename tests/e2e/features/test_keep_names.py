@@ -1,4 +1,4 @@
-"""keep_names: texts of ids, as long as their rows, wherever a person meets an id."""
+"""`keep_names` stores an ID's original string for as long as its embedding, and outputs show that string."""
 
 from __future__ import annotations
 

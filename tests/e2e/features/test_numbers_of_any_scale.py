@@ -1,4 +1,4 @@
-"""A number helps as much in any unit, and one that says nothing does no harm."""
+"""A numeric feature is equally useful in any unit, and an uninformative one does not hurt the model."""
 
 from __future__ import annotations
 

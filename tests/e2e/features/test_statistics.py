@@ -1,4 +1,4 @@
-"""Jobs that count: as docs/guides/features.md has them, trained, served and gone on with."""
+"""Jobs with the statistics of docs/guides/features.md train, serve and resume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors and texts as features: how they are read and kept, and what they are worth for items that nobody has seen."""
+"""Vector and text features are parsed and stored, and improve the predictions for new items."""
 
 from __future__ import annotations
 

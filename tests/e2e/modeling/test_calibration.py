@@ -1,4 +1,4 @@
-"""A job whose predictions are put right by segment: learned where the weights are, and there wherever they are read."""
+"""Calibration by segment is trained with the weights, and applies on every inference path."""
 
 from __future__ import annotations
 

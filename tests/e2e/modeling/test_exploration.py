@@ -1,4 +1,4 @@
-"""A job whose answers say how sure they are: its true probabilities lie where they say."""
+"""The uncertainty intervals in a job's responses cover the true probabilities."""
 
 from __future__ import annotations
 

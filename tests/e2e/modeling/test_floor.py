@@ -1,4 +1,4 @@
-"""An engaged floor is stored, served and exported, and can be turned off."""
+"""An active base-rate floor is stored, served and exported, and can be turned off."""
 
 import numpy as np
 import pytest

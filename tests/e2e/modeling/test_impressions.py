@@ -1,4 +1,4 @@
-"""Jobs over logs of impressions, from a job file alone."""
+"""A job file is enough to train on a log of impressions."""
 
 from __future__ import annotations
 

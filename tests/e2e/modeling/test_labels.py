@@ -1,4 +1,4 @@
-"""Labels that are numbers, and several of them, from a job file alone: learned, reported, scored, explained."""
+"""Jobs with numeric labels or several labels train, report metrics, score and explain."""
 
 from __future__ import annotations
 

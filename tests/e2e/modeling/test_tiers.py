@@ -1,4 +1,4 @@
-"""A job over a frozen base: predictions are the sum of both, and a new base comes in while users ask."""
+"""A model adds its logits to those of a frozen base model, which can be replaced while it serves."""
 
 from __future__ import annotations
 

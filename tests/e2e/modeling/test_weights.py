@@ -1,4 +1,4 @@
-"""Sample weights from a job file alone."""
+"""Jobs apply the sample weights that their job files configure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What leaves a shard leaves every reader: replica, standby, store, bases, merged epochs, reshards."""
+"""A row that a shard removes also leaves replicas, standbys and the store, even after compaction or resharding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bad data get into the stream: users keep the answers of before, until the data are good again."""
+"""If bad data enters the stream, the guard serves the last good model until the data recovers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bad data gets into the stream, an operator takes the model back and leaves it out."""
+"""After bad data enters the stream, an operator rolls the model back and skips that data."""
 
 from __future__ import annotations
 

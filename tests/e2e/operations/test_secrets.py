@@ -1,4 +1,4 @@
-"""A job with tokens and TLS, as its operator starts it: who gets in where, and that no secret gets out."""
+"""A job with tokens and TLS accepts only authorized clients on each service, and leaks no secret."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A PyTorch module from a job file: learned, saved, served and operated as any model is.
+"""A job trains, saves, serves and operates a PyTorch module like any other model.
 
-Kills, comparisons and the closed loop have it among their cases, in `make faults`.
+In `make faults`, the tests of kills, comparisons and the closed loop also cover modules.
 """
 
 from __future__ import annotations

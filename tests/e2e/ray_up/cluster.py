@@ -1,4 +1,4 @@
-"""A cluster to bring up: the wheel, machines with its libraries, and the config that a user edits."""
+"""Prepare the inputs of `ray up`: the wheel, machines with its dependencies, and an edited cluster config."""
 
 from __future__ import annotations
 

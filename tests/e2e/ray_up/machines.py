@@ -1,7 +1,7 @@
-"""Machines of a test's own: namespaces with a network, processes and an SSH server to themselves.
+"""Simulate machines with Linux namespaces, each with its own network, processes and SSH server.
 
-`ray stop`, which `ray up` and `ray down` run, ends all of Ray on a machine. So a machine has its own
-processes, its own loopback, ports and shared memory, and ends with the process that holds it.
+`ray up` and `ray down` run `ray stop`, which ends every Ray process on a machine. Each simulated machine therefore
+isolates its processes, loopback interface, ports and shared memory. It ends with the process that owns it.
 """
 
 from __future__ import annotations

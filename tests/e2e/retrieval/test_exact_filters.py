@@ -1,4 +1,4 @@
-"""Filters compare the numbers that the records had, whatever the model makes of them."""
+"""Filters compare the original numbers of the records, regardless of the model's transforms."""
 
 from __future__ import annotations
 

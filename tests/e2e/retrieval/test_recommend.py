@@ -1,4 +1,4 @@
-"""The best of all items are those that Predict would put first, of those that are there and wanted."""
+"""Recommend returns the items that Predict would rank first, among the available items that pass the filters."""
 
 from __future__ import annotations
 

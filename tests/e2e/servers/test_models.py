@@ -1,4 +1,4 @@
-"""Champion and candidate: a job's servers also answer with what another job learns, and switch without a failed request."""
+"""A job's servers also serve a challenger that another job trains, and promote it without a failed request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training and serving in one process: what replicas answer is what the trainer would."""
+"""If one process trains and serves, its replicas predict the same as its trainer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A promoted model learns only as long as its own job runs: whoever serves it is told when that dies."""
+"""The job that serves a promoted model reports it if that model's training job dies."""
 
 from __future__ import annotations
 

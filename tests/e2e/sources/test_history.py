@@ -1,4 +1,4 @@
-"""A job that learns history and then a live stream: each event from one of them, and nothing stale called fresh."""
+"""A job trains on a backfill and then a live stream. Each event counts once, and stale weights are reported as stale."""
 
 from __future__ import annotations
 

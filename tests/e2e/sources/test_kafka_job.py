@@ -1,4 +1,4 @@
-"""Jobs that learn from a topic: as from a file and a log, and on from where they stood."""
+"""A job trains on a Kafka topic as it does on a file or an event log, and resumes at its offsets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job over a live source: it learns what comes, finds new partitions, and ends when it is told to."""
+"""A job on a live source trains on new records, discovers new partitions, and stops on request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs that learn from an embedded log."""
+"""Jobs train on the embedded event log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Logs that grow between runs of a job with a store, and are sorted by order_by: each record is learned once."""
+"""If a log with `order_by` grows between runs, a job with a store trains on each record once."""
 
 from __future__ import annotations
 

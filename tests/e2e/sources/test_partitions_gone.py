@@ -1,4 +1,4 @@
-"""A file that is deleted after some shards have learned more of it than others."""
+"""An input file is deleted while the shards are at different offsets in it."""
 
 from __future__ import annotations
 

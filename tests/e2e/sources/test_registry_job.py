@@ -1,4 +1,4 @@
-"""Jobs whose topics hold Avro or Protobuf: as with JSON, and with a registry that wants to know who asks."""
+"""Jobs train on Avro and Protobuf topics as on JSON, also if the schema registry requires authentication."""
 
 from __future__ import annotations
 

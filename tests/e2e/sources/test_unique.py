@@ -1,4 +1,4 @@
-"""source.unique: a stream that delivers some events again teaches what it would without them."""
+"""With `source.unique`, a stream with duplicate events trains the same model as one without them."""
 
 from __future__ import annotations
 
@@ -171,10 +171,10 @@ def test_duplicates_in_the_first_records_suggest_enabling_deduplication(
     )
     assert len(notes) == bool(repeated)
     if repeated:
-        assert notes[0].startswith(
+        assert notes[0].text.startswith(
             "2 of the first 6 records have the messageId of an earlier record"
         )
-        assert notes[0].endswith("set source.unique: messageId")
+        assert notes[0].text.endswith("set source.unique: messageId")
 
 
 def test_impressions_that_share_an_id_are_not_deduplicated(tmp_path: Path) -> None:

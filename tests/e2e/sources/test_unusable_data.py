@@ -1,4 +1,4 @@
-"""What cannot be learned from ends a run with a sentence, an exit code, and nothing saved."""
+"""Unusable data ends a run with a clear message and an exit code, and no checkpoint is saved."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The offline tables of feature stores, laid out as Feast, Databricks and SageMaker do: a job needs only their path."""
+"""A job reads the offline tables of Feast, Databricks and SageMaker, given only their path."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ FEATURES = [
 ]
 
 
-def stats(begin: int, end: int, unit: Any = "us", zone: str = "UTC") -> pa.Table:
-    """Rows of a feature view, one a minute."""
+def feature_rows(begin: int, end: int, unit: Any = "us", zone: str = "UTC") -> pa.Table:
+    """Return rows of a feature view, one for each minute."""
     rows = [
         {
             "driver_id": 1_000 + n % 7,
@@ -56,7 +56,7 @@ def stats(begin: int, end: int, unit: Any = "us", zone: str = "UTC") -> pa.Table
         }
         for n in range(begin, end)
     ]
-    kinds: Any = {
+    types: Any = {
         "driver_id": pa.int64(),
         "event_timestamp": pa.timestamp(unit, zone),
         "created": pa.timestamp(unit, zone),
@@ -68,7 +68,7 @@ def stats(begin: int, end: int, unit: Any = "us", zone: str = "UTC") -> pa.Table
         "attrs": pa.map_(pa.string(), pa.string()),
         "click": pa.bool_(),
     }
-    return pa.Table.from_pylist(rows, pa.schema(kinds))
+    return pa.Table.from_pylist(rows, pa.schema(types))
 
 
 def plan_of(folder: Path, path: Path, order_by: str | None = None, **changes: Any) -> Any:
@@ -94,26 +94,29 @@ def keys_read(plan: Any) -> list[int]:
 def feast(folder: Path) -> Path:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     for begin in (0, 100):
-        rows = stats(begin, begin + 100, "ns", "Europe/Berlin")
+        rows = feature_rows(begin, begin + 100, "ns", "Europe/Berlin")
         delta.write_deltalake(str(folder), rows, partition_by=["day", "region"], mode="append")
     return folder
 
 
 def databricks(folder: Path) -> Path:
-    """Clustered by its key, with columns under made-up names, and a feed of changes among its files."""
+    """Write a Delta table that is clustered by its key, with column mapping and a change data feed."""
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     settings = {"delta.columnMapping.mode": "name", "delta.enableChangeDataFeed": "true"}
-    rows = stats(0, 200).sort_by("driver_id")
+    rows = feature_rows(0, 200).sort_by("driver_id")
     delta.write_deltalake(str(folder), rows, partition_by=["region"], configuration=settings)
     return folder
 
 
 def sagemaker(folder: Path) -> Path:
-    """Times are text; files of rows that were written anew are still there; an entity was deleted. Its path ends with data."""
+    """Write an Iceberg table as SageMaker does, and return its data folder.
+
+    The times are strings, the files of overwritten rows remain, and one entity is marked as deleted.
+    """
     pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
     from pyiceberg.catalog.memory import InMemoryCatalog
 
-    plain = stats(0, 200)
+    plain = feature_rows(0, 200)
     added = [(name, pa.timestamp("us", "UTC")) for name in ("write_time", "api_invocation_time")]
     fields: Any = plain.schema.set(1, pa.field("event_timestamp", pa.string()))
     schema = pa.schema([*fields, *added, ("is_deleted", pa.bool_())])
@@ -121,14 +124,14 @@ def sagemaker(folder: Path) -> Path:
         {**row, "event_timestamp": f"{row['event_timestamp']:%FT%TZ}", "is_deleted": False}
         for row in plain.to_pylist()
     ]
-    gone = {"driver_id": 999, "event_timestamp": f"{BEGIN:%FT%TZ}", "is_deleted": True}
+    deleted = {"driver_id": 999, "event_timestamp": f"{BEGIN:%FT%TZ}", "is_deleted": True}
     catalog = InMemoryCatalog("here", warehouse=folder.as_uri())
     catalog.create_namespace("d")
     table = catalog.create_table("d.stats", schema=schema)
     with table.update_spec() as spec:
         spec.add_identity("day")
     table.append(pa.Table.from_pylist(rows[:50], schema))
-    table.overwrite(pa.Table.from_pylist([gone, *rows], schema))
+    table.overwrite(pa.Table.from_pylist([deleted, *rows], schema))
     return folder / "d" / "stats" / "data"
 
 
@@ -138,12 +141,12 @@ def offline_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def single_file_result(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("plain")
-    pq.write_table(stats(0, 200), folder / "stats.parquet")
-    found = run_job(plan_of(folder, folder / "stats.parquet"))
-    assert found["examples"] == 200
-    return found
+    pq.write_table(feature_rows(0, 200), folder / "stats.parquet")
+    outcome = run_job(plan_of(folder, folder / "stats.parquet"))
+    assert outcome["examples"] == 200
+    return outcome
 
 
 @pytest.mark.system
@@ -151,17 +154,17 @@ def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ("write", "order_by"), [(feast, None), *extra_cases([(databricks, "event_timestamp")])]
 )
 def test_delta_table_trains_the_same_model_as_a_single_file(
-    tmp_path: Path, of_one_file: dict[str, Any], write: Any, order_by: str | None
+    tmp_path: Path, single_file_result: dict[str, Any], write: Any, order_by: str | None
 ) -> None:
-    assert run_job(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
+    assert run_job(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == single_file_result
 
 
 @pytest.mark.system
 def test_sagemaker_offline_store_trains_like_a_single_file(
-    tmp_path: Path, of_one_file: dict[str, Any], offline_store: Path
+    tmp_path: Path, single_file_result: dict[str, Any], offline_store: Path
 ) -> None:
-    # A digest also says where the stream stands, and the deleted entity has a place in it.
-    assert run_job(plan_of(tmp_path, offline_store)) == {**of_one_file, "digest": ANY}
+    # The digests differ, because they include the stream offset, which counts the deleted entity.
+    assert run_job(plan_of(tmp_path, offline_store)) == {**single_file_result, "digest": ANY}
     marked = [*FEATURES, {"name": "is_deleted", "kind": "categorical"}]
     assert keys_read(plan_of(tmp_path, offline_store, features=marked))[:2] == [999, 1_000]
 
@@ -171,7 +174,7 @@ def test_next_run_trains_on_appended_rows(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     table = feast(tmp_path / "stats")
     assert run_job(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 200
-    delta.write_deltalake(str(table), stats(200, 250), mode="append")
+    delta.write_deltalake(str(table), feature_rows(200, 250), mode="append")
     assert run_job(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
 
 
@@ -185,13 +188,13 @@ def test_moved_table_is_read_from_its_new_location(tmp_path: Path) -> None:
     written = sagemaker(tmp_path / "bucket").parent
     before = plan_of(tmp_path, written)
     keys = keys_read(before)
-    # With only its log copied, the files are still those that the log names.
+    # If only the metadata is copied, the job still reads the data files at their original paths.
     shutil.copytree(written / "metadata", tmp_path / "copy" / "metadata")
-    apart = plan_of(tmp_path, tmp_path / "copy")
-    assert keys_read(apart) == keys
+    metadata_only = plan_of(tmp_path, tmp_path / "copy")
+    assert keys_read(metadata_only) == keys
     shutil.move(written / "data", tmp_path / "copy")
     shutil.rmtree(written)
-    for earlier in (before, apart):
+    for earlier in (before, metadata_only):
         moved = plan_of(tmp_path, tmp_path / "copy")
         assert moved.source.match_partitions(earlier.source.partitions()) == []
         assert moved.source.partitions() == earlier.source.partitions()

@@ -1,4 +1,4 @@
-"""A source that is quiet for long: everything but learning goes on, and a stop is heeded."""
+"""While its source delivers no records, a job still publishes, handles admin calls, and stops on request."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.system
 
-_LONG_S = 60.0
+_TIMEOUT_S = 60.0
 _STREAM = SyntheticClicks(
     ClickStreamSpec(records=4_000, partitions=1, records_per_s=100.0, users=400, items=200),
     chunk_rows=700,
@@ -34,7 +34,7 @@ _STREAM = SyntheticClicks(
 
 @dataclass
 class QuietSource(Source):
-    """A stream of which nothing comes from an offset on, until it is released."""
+    """A source that blocks at an offset until `released` is set."""
 
     inner: Source = _STREAM
     from_offset: int = 1_400
@@ -48,30 +48,30 @@ class QuietSource(Source):
         for chunk in self.inner.read(partition, begin):
             if chunk.span.end > self.from_offset:
                 self.quiet.set()
-                assert self.released.wait(_LONG_S)
+                assert self.released.wait(_TIMEOUT_S)
             yield chunk
 
 
 class Operator:
-    """A thread that does something once the source is quiet."""
+    """A thread that runs an action once the source blocks."""
 
-    def __init__(self, source: QuietSource, do: Callable[[], None]) -> None:
+    def __init__(self, source: QuietSource, action: Callable[[], None]) -> None:
         self.error: BaseException | None = None
         self._source = source
-        self._do = do
+        self._action = action
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
         try:
-            assert self._source.quiet.wait(_LONG_S)
-            self._do()
-        except BaseException as error:  # noqa: BLE001  # told by the test
+            assert self._source.quiet.wait(_TIMEOUT_S)
+            self._action()
+        except BaseException as error:  # noqa: BLE001  # join() raises it
             self.error = error
             self._source.released.set()
 
     def join(self) -> None:
-        self._thread.join(_LONG_S)
+        self._thread.join(_TIMEOUT_S)
         assert not self._thread.is_alive()
         if self.error is not None:
             raise self.error
@@ -84,21 +84,21 @@ def examples(run: LocalRun) -> int:
 def test_admin_calls_and_publishing_continue_while_the_source_is_idle(tmp_path: Path) -> None:
     source = QuietSource()
     job = Job("fm", shards=2, source=source, store=tmp_path / "store")
-    whole = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
+    uninterrupted = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
     reported: list[RunProgress] = []
 
     def operate() -> None:
         target = run.target
-        until(lambda: sum(positions(run).values()) >= 1_280, "all that came is learned")
-        point = target.create_snapshot("quiet")
-        assert point.positions == {"synthetic-0": 1_280}
+        until(lambda: sum(positions(run).values()) >= 1_280, "all delivered batches are trained on")
+        checkpoint = target.create_snapshot("quiet")
+        assert checkpoint.positions == {"synthetic-0": 1_280}
         target.pause("training")
         assert target.status().state == "paused"
         assert target.tables()[0].rows > 0
         target.resume("training")
         epoch, reports = target.status().epoch, len(reported)
         until(lambda: target.status().epoch > epoch, "epochs are sealed")
-        until(lambda: len(reported) > reports, "progress is told")
+        until(lambda: len(reported) > reports, "progress is reported")
         assert examples(run) == 1_280
         source.released.set()
 
@@ -108,7 +108,7 @@ def test_admin_calls_and_publishing_continue_while_the_source_is_idle(tmp_path: 
         operator = Operator(source, operate)
         run.run()
         operator.join()
-        assert run.digest() == whole["digest"]
+        assert run.digest() == uninterrupted["digest"]
 
 
 def test_stop_works_while_the_source_blocks(
@@ -119,7 +119,10 @@ def test_stop_works_while_the_source_blocks(
     with LocalRun(plan_of(job), clock=ManualClock(1), serve=False) as run:
 
         def operate() -> None:
-            until(lambda: sum(positions(run).values()) >= 1_280, "all that came is learned")
+            until(
+                lambda: sum(positions(run).values()) >= 1_280,
+                "all delivered batches are trained on",
+            )
             stop.set()
 
         operator = Operator(source, operate)
@@ -129,16 +132,16 @@ def test_stop_works_while_the_source_blocks(
         assert progress.examples == 1_280
         assert "abandoning its thread" in caplog.text
     source.released.set()
-    # What was learned is saved, and the rest learned by the next.
-    whole = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
-    assert Operated(replace(job, source=_STREAM)).run_to_end() == whole
+    # The stopped run saved its progress, so the next run trains on the remaining records.
+    uninterrupted = Operated(replace(job, source=_STREAM, store=None)).run_to_end()
+    assert Operated(replace(job, source=_STREAM)).run_to_end() == uninterrupted
 
 
 def test_stream_is_reopened_while_the_source_blocks(tmp_path: Path) -> None:
-    """What the thread left behind still reads is learned once all the same."""
+    """Each record is trained on once, even though the abandoned reader thread keeps reading."""
     source, stop = QuietSource(), threading.Event()
     job = Job("counting", shards=2, source=source, store=tmp_path / "store")
-    whole = Operated(replace(job, source=_STREAM, store=None, shards=3)).run_to_end()
+    uninterrupted = Operated(replace(job, source=_STREAM, store=None, shards=3)).run_to_end()
     with LocalRun(plan_of(job), clock=ManualClock(1), serve=False) as run:
 
         def operate() -> None:
@@ -148,4 +151,4 @@ def test_stream_is_reopened_while_the_source_blocks(tmp_path: Path) -> None:
         operator = Operator(source, operate)
         run.run(stop)
         operator.join()
-        assert run.digest() == whole["digest"]
+        assert run.digest() == uninterrupted["digest"]
