@@ -21,7 +21,16 @@ from experiments.feed_agents import (
     TwoStages,
 )
 from experiments.feed_worlds import NEW_ITEMS, WORLDS, load_site, play
-from experiments.finding import Effort, Finding, Table, UnknownPartError, change, each, mean
+from experiments.finding import (
+    Effort,
+    Estimate,
+    Finding,
+    Table,
+    UnknownPartError,
+    change,
+    each,
+    mean,
+)
 from experiments.plots import panels
 from trilith.api.blas_threads import one_blas_thread
 
@@ -155,12 +164,19 @@ def _clicks_table(title: str, worlds: Sequence[str], agents: Sequence[str], foun
     """Tabulate the outcomes, float64[worlds, agents, seeds, 3], and the feed's lead over its closest rivals."""
     rivals = [rival for rival in ("recommender", "two-stages") if {rival, "trilith"} <= {*agents}]
     rows = []
-    for world, own in zip(worlds, found[..., 0], strict=True):
-        clicks = dict(zip(agents, own, strict=True))
-        leads = [change(clicks["trilith"], clicks[rival].clip(1e-9), 0) for rival in rivals]
-        rows.append((world, *(mean(values, 3) for values in own), *leads))
+    for world, by_agent in zip(worlds, found[..., 0], strict=True):
+        clicks = dict(zip(agents, by_agent, strict=True))
+        leads = [_format_lead(clicks, rival) for rival in rivals]
+        rows.append((world, *(mean(values, 3) for values in by_agent), *leads))
     versus = [f"feed versus {rival.replace('-', ' ')}" for rival in rivals]
     return Table((title, *(AGENTS[agent] for agent in agents), *versus), rows)
+
+
+def _format_lead(clicks: Mapping[str, F64], rival: str) -> Estimate | str:
+    if rival == "recommender":
+        # It can earn almost no clicks from a cold start, which makes a ratio meaningless.
+        return f"{clicks['trilith'].mean() - clicks[rival].mean():+.3f}"
+    return change(clicks["trilith"], clicks[rival].clip(1e-9), 0)
 
 
 def _new_items_table(title: str, worlds: Sequence[str], agents: Sequence[str], found: F64) -> Table:

@@ -25,8 +25,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import load_job
 
+# Plain logistic regression is left out, because it does no better than a coin on this data.
 MODELS: dict[str, dict[str, Any]] = {
-    "logistic": {"model": {"kind": "logistic"}},
     "FM": {"model": {"kind": "fm"}},
     "DeepFM with statistics": {"model": {"kind": "deepfm"}, "statistics": "auto"},
     "PyTorch module with statistics": {
@@ -86,15 +86,10 @@ def find(effort: Effort) -> Finding:
         news(seed, part)
     found = each(run, list(MODELS), SETUPS, effort.seeds, [part])[..., 0]
     counts = [workers for workers, _ in SETUPS[1:]]
-    figure, (losses, changes) = panels(["log loss", "against one worker, %"], "workers")
+    figure, [changes] = panels(["log loss against one worker, %"], "workers")
     rows = []
     for name, (alone, single, *several) in zip(MODELS, found, strict=True):
         relative = [change(values, single) for values in (single, *several)]
-        plot_curve(
-            losses,
-            ["one\nprocess", *map(str, counts)],
-            [mean(values) for values in (alone, single, *several)],
-        )
         plot_curve(changes, [*map(str, counts)], relative, name)
         rows.append((name, mean(alone, 3), mean(single, 3), *relative[1:]))
     headings = (
