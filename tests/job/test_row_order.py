@@ -12,7 +12,7 @@ from tests.e2e.jobs import job_text
 from tests.random_logs import SHOWN, random_pages, random_plays
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
-from trilith.job.recipe.row_order import are_items_sorted
+from trilith.job.recipe.row_order.sorted_items import are_items_sorted
 from trilith.model.features.slates import InferredSlates
 
 pytestmark = pytest.mark.system

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 # Layers with this many weights get batches of this size, which doubles with each fourfold increase in weights.
-_LARGE_WEIGHTS, _LARGE_EXAMPLES = 1 << 22, 128
+_LARGE_WEIGHTS = 1 << 22
+_LARGE_EXAMPLES = 128
 # This is a constant instead of a share of the machine's memory, so that all workers and restarts cut the same batches.
 _MOST_ACTIVATION_BYTES = 2 << 30
 _NO_GROWTH = BatchSizeGrowth(0, 0)
@@ -32,6 +33,7 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
     shapes = [shape for shape in model.dense_shapes().values() if shape.optimizer is None]
     weights = sum(math.prod(shape.shape) for shape in shapes)
     wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
+
     size = usual.size
     reason = usual.reason
     while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):

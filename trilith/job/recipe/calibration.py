@@ -22,31 +22,31 @@ def resolve_calibration(job: LoadedJob, features: FeatureSpec) -> PlattScaling |
     section = job.settings.calibration
     if section is None:
         return None
-    if (section.by is None) != (not section.values):
+    has_feature = section.by is not None
+    if has_feature != bool(section.values):
         job.reject(
             ("calibration",),
             "calibration needs both `by` and `values` to calibrate per segment; set both, or neither",
         )
     if section.by is None:
         return PlattScaling(memory=section.memory)
-    plain = {
+
+    categoricals = {
         feature.name: feature for feature in features.features if isinstance(feature, Categorical)
     }
-    feature = plain.get(section.by)
+    feature = categoricals.get(section.by)
     if feature is None:
         job.reject(
             ("calibration", "by"),
             f"found {section.by}, which is not a categorical "
-            f"feature{did_you_mean(section.by, sorted(plain))}",
+            f"feature{did_you_mean(section.by, sorted(categoricals))}",
         )
+
     fids: set[int] = set()
     for value in section.values:
         column = pa.RecordBatch.from_pydict({feature.column: [value]})
-        fids.update(
-            feature.extract(
-                InputRows(column, np.zeros(1, np.int64), features.missing), {}
-            ).fids.tolist()
-        )
+        rows = InputRows(column, np.zeros(1, np.int64), features.missing)
+        fids.update(feature.extract(rows, {}).fids.tolist())
     if len(fids) < len(section.values):
         job.reject(("calibration", "values"), "this list has a value twice; remove one")
     return PlattScaling(section.by, tuple(sorted(fids)), section.memory)

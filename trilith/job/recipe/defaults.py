@@ -15,6 +15,7 @@ from trilith.job.schema.compatibility import has_traits
 from trilith.job.tasks import task_of
 from trilith.model.bandit.settings import BanditSettings
 from trilith.model.features.statistic import VIEW
+from trilith.model.features.statistics import Statistics, StatisticsSection
 from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.tasks.task import Presets
     from trilith.model.features import FeatureLayout
-    from trilith.model.features.statistics import Statistics
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.model.models.options import ModelOptions
@@ -45,7 +45,9 @@ if TYPE_CHECKING:
 # Model kinds that support per-example updates.
 BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
 # For multi-label models: the learning rate summed over all features, and its bounds per feature.
-_RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
+_RATE_OF_ALL = 0.5
+_LEAST_RATE = 0.01
+_LARGEST_RATE = 0.2
 # AdaGrad's steps stop shrinking after about 10,000 updates.
 _DECAY = 1e-4
 # See ModelRecipe.fast_layers. With Adam's usual momentum, the layers lag behind a positive rate that changes hourly.
@@ -75,9 +77,9 @@ class ModelFactory:
 
     def __call__(self) -> Model:
         make_core = partial(self.options.build, heads=self.heads)
-        return (
-            make_core(self.layout) if self.pipeline is None else Pipeline(make_core, self.pipeline)
-        )
+        if self.pipeline is None:
+            return make_core(self.layout)
+        return Pipeline(make_core, self.pipeline)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +105,9 @@ class Defaults:
 
     @property
     def _keeps_adapting(self) -> bool:
-        given = self.job.settings.train.keep_adapting
+        configured = self.job.settings.train.keep_adapting
         is_new = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
-        return is_new if given is None else given
+        return is_new if configured is None else configured
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
         if isinstance(default, AdaGrad) and not default.decay and self._keeps_adapting:
@@ -123,13 +125,15 @@ class Defaults:
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return Decision(-self._sampling_logit_shift)
-        if (given := self.job.settings.train.initial_bias) is not None:
-            return Decision(given, "the job sets it", "train.initial_bias")
+        if (configured := self.job.settings.train.initial_bias) is not None:
+            return Decision(configured, "the job sets it", "train.initial_bias")
+
         was_raw = None if stored is None else stored.initial_bias == RAW_LOGITS
         if self._model_options.has_raw_logits(self.job.code_folder, stored=was_raw):
             return RAW_LOGITS
         if self._presets.initial_bias is not None:
             return self._presets.initial_bias
+
         was_fixed = stored is not None and stored.initial_bias.value is not None and not was_raw
         has_base_rate = self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
@@ -148,11 +152,12 @@ class Defaults:
             return Decision(False, RAW_LOGITS.reason, RAW_LOGITS.key)
         if stored is not None:
             return Decision(stored.floor.value, stored.floor.reason or "the store has none", key)
-        chosen = [
+
+        optimizers = [
             settings.dense.optimizer,
             *(table.optimizer for table in settings.tables.values()),
         ]
-        if any(optimizer and not isinstance(optimizer, Kalman) for optimizer in chosen):
+        if any(optimizer and not isinstance(optimizer, Kalman) for optimizer in optimizers):
             return Decision(False, "the job sets an optimizer", key)
         return Decision(True, "predictions shrink while they lose to the base rate", key)
 
@@ -199,33 +204,22 @@ class Defaults:
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> Callable[[], Model]:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
-        tables = self.job.settings.tables.items()
-        if dims := tuple((name, table.dim) for name, table in tables if table.dim):
+        tables = self.job.settings.tables
+        dims = tuple((name, table.dim) for name, table in tables.items() if table.dim)
+        if dims:
             layout = replace(layout, table_dims=dims)
-        options = {name: stage for name, stage in stages.items() if stage is not None}
-        if self.recipe.stacking.value:
-            required = (
-                self._module_inputs(statistics)
-                if statistics and self._model_options.dependencies
-                else frozenset()
-            )
-            legacy = self.recipe.version == LEGACY_VERSION
-            options[STACKING] = Stacking(
-                layout, statistics, self._model_options.has_layers, required, legacy
-            )
-        options |= {FLOOR: True} if self.recipe.floor.value else {}
-        if (dense := self.job.settings.dense).clip_norm or dense.warm_up_steps:
-            from trilith.model.step_scaler import StepScaler
 
-            options[STEP_SCALES] = StepScaler(dense.clip_norm, dense.warm_up_steps)
-        full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
+        options = {name: stage for name, stage in stages.items() if stage is not None}
+        options |= self._implied_stages(layout, statistics)
+        full_batch = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias = self.recipe.initial_bias.value
         precision = self.precision.value
         spec = PipelineSpec(
-            layout, self.loss, bias, self._sampling_logit_shift, options, full, precision
+            layout, self.loss, bias, self._sampling_logit_shift, options, full_batch, precision
         )
         if self.dense_optimizer(_LAYERS, layout) is _FAST_OPTIMIZER:
             spec = replace(spec, full_step=_FULL_BATCH)
+
         task = task_of(self.job)
         model = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
@@ -235,39 +229,67 @@ class Defaults:
         general = ModelFactory(model, layout, self.loss.heads, spec if task.has_stages else None)
         return task.model_factory(general, spec)
 
+    def _implied_stages(
+        self, layout: FeatureLayout, statistics: Statistics | None
+    ) -> dict[str, object]:
+        """Return the settings of the stages that follow from the recipe and the `dense` section."""
+        stages: dict[str, object] = {}
+        if self.recipe.stacking.value:
+            required = frozenset[str]()
+            if statistics and self._model_options.dependencies:
+                required = self._module_inputs(statistics)
+            is_legacy = self.recipe.version == LEGACY_VERSION
+            has_layers = self._model_options.has_layers
+            stages[STACKING] = Stacking(layout, statistics, has_layers, required, is_legacy)
+
+        if self.recipe.floor.value:
+            stages[FLOOR] = True
+
+        dense = self.job.settings.dense
+        if dense.clip_norm or dense.warm_up_steps:
+            from trilith.model.step_scaler import StepScaler
+
+            stages[STEP_SCALES] = StepScaler(dense.clip_norm, dense.warm_up_steps)
+        return stages
+
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""
-        reads_all = statistics.has_slate_statistics or getattr(
-            self.job.settings.statistics, "of", None
-        )
-        return frozenset(
-            statistic.name
-            for statistic in statistics.inputs
-            if reads_all
-            or statistic.measure == "mean"
-            or (statistic.measure == "rate" and statistic.window_s in statistics.windows_s[-2:])
-            or (statistic.measure, statistic.outcome, statistic.window_s)
-            == ("count", VIEW, statistics.windows_s[-1])
-        )
+        section = self.job.settings.statistics
+        lists_features = isinstance(section, StatisticsSection) and section.of
+        if statistics.has_slate_statistics or lists_features:
+            return frozenset(statistic.name for statistic in statistics.inputs)
+
+        # The module gets the means and the reduced set of statistics.
+        names = set()
+        for statistic in statistics.inputs:
+            is_long_rate = (
+                statistic.measure == "rate" and statistic.window_s in statistics.windows_s[-2:]
+            )
+            is_view_count = statistic.measure == "count" and statistic.outcome == VIEW
+            is_longest_count = is_view_count and statistic.window_s == statistics.windows_s[-1]
+            if statistic.measure == "mean" or is_long_rate or is_longest_count:
+                names.add(statistic.name)
+        return frozenset(names)
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
         """Return a table's optimizer from the job file, or the default."""
         section = self.job.settings.tables.get(table)
-        found = None if section is None else section.optimizer
-        found = found or self._with_decay(self._default_row_optimizer(table, layout))
-        if not isinstance(found, Kalman):
-            return found
+        optimizer = None if section is None else section.optimizer
+        optimizer = optimizer or self._with_decay(self._default_row_optimizer(table, layout))
+        if not isinstance(optimizer, Kalman):
+            return optimizer
+
         has_floor = self.job.document.value_at(("tables", table, "optimizer", "variance_floor"))
-        floor = found.variance_floor if has_floor or self._keeps_adapting else 0.0
-        return replace(found, fields=max(1, layout.feature_count), variance_floor=floor)
+        floor = optimizer.variance_floor if has_floor or self._keeps_adapting else 0.0
+        return replace(optimizer, fields=max(1, layout.feature_count), variance_floor=floor)
 
     def _default_row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
-        found = self._stored_optimizer(table)
-        if found is None and self.loss.heads:
+        stored = self._stored_optimizer(table)
+        if stored is None and self.loss.heads:
             # All features of an example correct the same error at once, so they share the rate.
             rate = _RATE_OF_ALL / max(1, layout.feature_count)
             return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
-        return found or self._model_default_optimizer()
+        return stored or self._model_default_optimizer()
 
     def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
         """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
@@ -283,12 +305,14 @@ class Defaults:
             return self._presets.dense_optimizer
         if self.recipe.initial_bias == _EARLY_BIAS:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
+
         is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
         if is_fast and variable.startswith(_LAYERS):
             return _SETTLING_OPTIMIZER if self.recipe.settling_layers else _FAST_OPTIMIZER
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
+
         is_standard = layout.standardised and layout.normalised == layout.numbers
         if is_standard and not self._model_options.has_layers:
             # The slopes of a regression must reach a norm of up to 2.
@@ -315,15 +339,14 @@ class Defaults:
         """Return the optimizer that a saved table was trained with, if it is not the current default."""
         if self.learned is None or table not in self.learned.description.tables:
             return None
+
         name = self.learned.description.tables[table].optimizer
         if name == self._model_default_optimizer().name or name not in OPTIMIZERS:
             return None
         if not task_of(self.job).keeps_optimizer(name):
             return None
-        if (
-            name == Kalman.name
-            and self.loss.heads
-            and not self.learned.description.has_several_labels
-        ):
-            return None  # the job has added a label, and this optimizer supports only one
+
+        adds_label = self.loss.heads and not self.learned.description.has_several_labels
+        if name == Kalman.name and adds_label:
+            return None  # this optimizer supports only one label
         return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()

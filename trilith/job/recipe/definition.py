@@ -38,13 +38,17 @@ def _declared_scopes(annotation: Any) -> dict[str, Scope]:
     annotation: A section class, or a union of them.
     """
     keys = declared_keys(annotation) if isinstance(annotation, type) else {}
-    scopes = {name: scope for name in keys if (scope := keys[name].metadata.get("scope"))}
+    scopes = {
+        name: key.metadata["scope"] for name, key in keys.items() if key.metadata.get("scope")
+    }
     for member in get_args(annotation):
         scopes |= _declared_scopes(member)
-    names = [*scopes]
-    for name in filter(scopes.get, _STORED_BEFORE):
-        names.remove(name)
-        names.insert(names.index(_STORED_BEFORE[name]), name)
+
+    names = list(scopes)
+    for name, successor in _STORED_BEFORE.items():
+        if name in scopes:
+            names.remove(name)
+            names.insert(names.index(successor), name)
     return {name: scopes[name] for name in names}
 
 
@@ -71,21 +75,25 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
     settings = job.settings
     definition: dict[str, Any] = {"job": job.name}
     definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
+
     # The job's source may imply the time and label columns. The placeholder source does not, so state them explicitly.
     time = resolve_event_time(job)
     if isinstance(time, EventTimeSpec):
         definition["event_time"] = {"column": time.column, "unit": time.format}
     task = task_of(job)
     definition |= task.implied_keys()
+
     definition |= {name: root[name] for name in MODEL_KEYS if root.get(name) is not None}
     sections = {name: _stored_keys(name, root.get(name)) for name in _MIXED_SECTIONS}
-    slates = (task.presets.slates or (recipe.slates if recipe else configured_slates(job))).value
+    decided_slates = recipe.slates if recipe else configured_slates(job)
+    slates = (task.presets.slates or decided_slates).value
     if slates is not None and slates.column is not None:
         train = sections["train"]
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     for name, keys in sections.items():
         if keys:
             definition[name] = definition.get(name, {}) | keys
+
     if settings.base is not None:
         paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
         folder = job.document.folder
@@ -121,5 +129,8 @@ def runtime_keys(keys: dict[str, Any]) -> dict[str, Any]:
 
 def imported_names(keys: dict[str, Any]) -> list[str]:
     """Return the Python functions and classes that a job's model imports, as MODULE:NAME."""
-    names = [column["function"] for column in (keys.get("computed") or {}).values()]
-    return [*filter(None, [*names, (keys.get("model") or {}).get("module")])]
+    computed = keys.get("computed") or {}
+    model = keys.get("model") or {}
+    names = [column["function"] for column in computed.values()]
+    names.append(model.get("module"))
+    return [name for name in names if name]

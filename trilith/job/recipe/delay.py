@@ -28,6 +28,7 @@ def resolve_delay(job: LoadedJob) -> LabelDelay | None:
     columns = {label.known_at for label in labels if label.known_at is not None}
     if not (delays_s or columns):
         return None
+
     time = resolve_timestamps(job)
     assert time is not None  # noqa: S101  # the compatibility table rejects this
     return LabelDelay(
@@ -44,6 +45,7 @@ def with_delay(train: TrainingSettings, *, is_live: bool) -> TrainingSettings:
     """
     if train.delay is None or is_live:
         return replace(train, delay=None)
+
     # Turn off comparisons with a frozen copy of the model. By the time a label arrives, that copy may be newer than
     # the weights that predicted the example, so the comparison would be unfair.
     metrics = replace(train.metrics, frozen_s=None, checks_frozen=False)
@@ -60,13 +62,16 @@ def check_delay_folder(plan: JobConfig, job: LoadedJob) -> None:
 def delayed_examples_folder(plan: JobConfig) -> WaitingFolder:
     """Return the folder for examples that wait for their labels. It is in the store if that is local, or else temporary."""
     folder = _delayed_examples_path(plan)
-    return WaitingFolder(folder / WAITING) if folder else plan.train.waiting or WaitingFolder()
+    if folder:
+        return WaitingFolder(folder / WAITING)
+    return plan.train.waiting or WaitingFolder()
 
 
 def _delayed_examples_path(plan: Deployment) -> Path | None:
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None
+
     from trilith.ps.store.backends.local import LocalLocation
     from trilith.ps.store.opening import open_location
 

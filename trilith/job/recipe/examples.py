@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.value import ValueFormula
     from trilith.ps.features import Features
 
+_UNIQUE_PATH = ("source", "unique")
 _WITHOUT_LISTS = ("csv", "tsv")
 # Settings that a sequence feature inherits from the feature named in its `of` or `aligned_with` key.
 _INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
@@ -55,14 +56,10 @@ def build_feature_spec(
     sections = job.settings.features
     names = [section.name for section in sections]
     unscaled = set() if learned is None else _unscaled_features(learned, names)
-    reset = () if learned is None else learned.reset
-    known = {
-        feature.name: dict(feature.settings)
-        for feature in stored or ()
-        if feature.name not in reset
-    }
+    stored_settings = _stored_settings(learned, stored)
     is_squared = {label.loss for label in job.settings.label_sections} == {"squared"}
     pooling = DefaultPooling(job, learned, stored)
+
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
         path = ("features", place)
@@ -72,74 +69,126 @@ def build_feature_spec(
             )
         with job.located_at(*path):
             feature = section.to_feature(slots.slots[place], is_unscaled=section.name in unscaled)
-        for unknown in (name for name in feature.member_names if name not in names):
-            key = next((key for key, value in section if value == unknown), "of")
-            job.reject(
-                (*path, key),
-                f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
-                f"{', '.join(name for name in names if name != section.name)}",
-            )
-        if (
-            isinstance(feature, ValueFeature)
-            and feature.has_many
-            and feature.separator is None
-            and job.settings.source.format in _WITHOUT_LISTS
-        ):
-            job.reject(
-                path,
-                f"{section.name} has no separator, and {job.settings.source.format} files have no "
-                'lists; set one, such as separator: "|", or separator: "," for lists written by '
-                "Python, JSON or PostgreSQL",
-            )
+        _check_members(job, place, feature, names)
+        _check_separator(job, place, feature)
+
         feature = feature.with_folder(job.code_folder)
-        if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
+        if isinstance(feature, EncodedText) and (
+            learned is not None or feature.name in stored_settings
+        ):
             with job.located_at(*path):
-                feature = feature.with_pinned_encoder(known.get(feature.name))
+                feature = feature.with_pinned_encoder(stored_settings.get(feature.name))
         if "pooling" not in section.model_fields_set:
             feature = pooling.apply(feature)
         if isinstance(feature, Numeric) and feature.normalised:
-            scale = known.get(feature.name, {}).get("scale")
-            feature = replace(feature, standardised=scale == STANDARDIZED if scale else is_squared)
+            scale = stored_settings.get(feature.name, {}).get("scale")
+            is_standardized = (scale == STANDARDIZED) if scale else is_squared
+            feature = replace(feature, standardised=is_standardized)
         if isinstance(feature, IdSequence):
-            for key in sorted(section.model_fields_set & _INHERITED.keys()):
-                if other := getattr(feature, _INHERITED[key]):
-                    job.reject((*path, key), f"{other} decides this setting; set it there")
+            _check_inherited_keys(job, place, feature)
             feature = replace(feature, keeps_gaps=job.settings.model.kind == "torch")
         features[place] = feature
+
     with job.located_at("features"):
         spec = FeatureSpec(
             tuple(features[place] for place in slots.order),
             job.settings.missing_strings,
             _computed_columns(job),
-            held={
-                section.name: value
-                for section in sections
-                if (value := getattr(section, "in_requests", None)) is not None
-            },
+            held=_values_in_requests(job),
             recommended=_recommended_feature_name(job, features.values()),
             item=_item_feature_name(job, features.values()),
             drawn=drawn_negative_settings(job),
             selection=selection_rules(job),
             value=resolve_value(job),
         )
-    if draw := job.settings.drawn_negatives:
-        for feature in spec.fid_features:
-            # Ignore computed columns. For a drawn negative, they are computed again from their inputs.
-            read = [name for name in feature.columns if name not in (job.settings.computed or {})]
-            if len({name in draw.columns for name in read}) > 1:
-                problem = f"{' and '.join(read)} are parallel lists; draw all of them or none"
-                job.reject(("negatives", "draw", "columns"), problem)
+    _check_drawn_columns(job, spec)
     return spec
+
+
+def _stored_settings(
+    learned: TrainedModel | None, stored: Features | None
+) -> dict[str, dict[str, str]]:
+    """Return the settings of each stored feature that is not being reset."""
+    reset = () if learned is None else learned.reset
+    return {
+        feature.name: dict(feature.settings)
+        for feature in stored or ()
+        if feature.name not in reset
+    }
+
+
+def _values_in_requests(job: LoadedJob) -> dict[str, Any]:
+    """Return the fixed value in requests of each feature that sets `in_requests`."""
+    values = {
+        section.name: getattr(section, "in_requests", None) for section in job.settings.features
+    }
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _check_members(job: LoadedJob, place: int, feature: Feature, names: Sequence[str]) -> None:
+    """Reject a feature, such as a cross, that refers to a feature which is not in `names`."""
+    section = job.settings.features[place]
+    for member in feature.member_names:
+        if member not in names:
+            key = next((key for key, value in section if value == member), "of")
+            job.reject(
+                ("features", place, key),
+                f"found {member}, which is not a feature{did_you_mean(member, names)}; allowed: "
+                f"{', '.join(name for name in names if name != section.name)}",
+            )
+
+
+def _check_separator(job: LoadedJob, place: int, feature: Feature) -> None:
+    """Reject a list feature without a separator if the source's format has no lists."""
+    section = job.settings.features[place]
+    needs_lists = (
+        isinstance(feature, ValueFeature) and feature.has_many and feature.separator is None
+    )
+    if needs_lists and job.settings.source.format in _WITHOUT_LISTS:
+        job.reject(
+            ("features", place),
+            f"{section.name} has no separator, and {job.settings.source.format} files have no "
+            'lists; set one, such as separator: "|", or separator: "," for lists written by '
+            "Python, JSON or PostgreSQL",
+        )
+
+
+def _check_inherited_keys(job: LoadedJob, place: int, feature: IdSequence) -> None:
+    """Reject a sequence feature that sets a key which it inherits from another feature."""
+    section = job.settings.features[place]
+    for key in sorted(section.model_fields_set & _INHERITED.keys()):
+        parent = getattr(feature, _INHERITED[key])
+        if parent:
+            job.reject(("features", place, key), f"{parent} decides this setting; set it there")
+
+
+def _check_drawn_columns(job: LoadedJob, spec: FeatureSpec) -> None:
+    """Reject a job whose drawn negatives replace only some of the columns of one feature."""
+    draw = job.settings.drawn_negatives
+    if not draw:
+        return
+
+    for feature in spec.fid_features:
+        # Ignore computed columns. For a drawn negative, they are computed again from their inputs.
+        columns = [name for name in feature.columns if name not in (job.settings.computed or {})]
+        is_drawn = [name in draw.columns for name in columns]
+        if any(is_drawn) and not all(is_drawn):
+            problem = f"{' and '.join(columns)} are parallel lists; draw all of them or none"
+            job.reject(("negatives", "draw", "columns"), problem)
 
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
-    serve = job.settings.serve
-    task = task_of(job)
-    ids = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
-    named = ids.get(task.candidate or "")
-    columns = (serve.impressions and serve.impressions.item, named, "item", "item_id")
-    return next((name for column in columns for name in ids if ids[name] == column), None)
+    id_columns = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
+    impressions = job.settings.serve.impressions
+    logged_column = impressions.item if impressions else None
+    candidate_column = id_columns.get(task_of(job).candidate or "")
+
+    for preferred in (logged_column, candidate_column, "item", "item_id"):
+        for name, column in id_columns.items():
+            if column == preferred:
+                return name
+    return None
 
 
 def _recommended_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
@@ -151,11 +200,8 @@ def _recommended_feature_name(job: LoadedJob, features: Collection[Feature]) -> 
     # A recommender or feed names its item feature in model.item, and its task already validates that key.
     if item is None or item == job.document.value_at(("model", "item")):
         return item
-    held = {
-        feature.name
-        for feature in settings.features
-        if getattr(feature, "in_requests", None) is not None
-    }
+
+    held = _values_in_requests(job)
     allowed = [
         feature.name
         for feature in features
@@ -187,13 +233,18 @@ def resolve_availability(job: LoadedJob, features: FeatureSpec) -> Availability 
 def _check_availability_key(job: LoadedJob, features: Collection[Feature]) -> None:
     """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
     section = job.settings.serve.recommend
-    if section is not None and section.available is None and section.unavailable is not None:
-        why = "no attribute has these values; set serve.recommend.available too"
-        job.reject(("serve", "recommend", "unavailable"), why)
-    if section is None or section.available is None:
+    if section is None:
         return
-    own = (feature for feature in features if feature.attribute_of == section.item)
-    allowed = [feature.name for feature in own if not (feature.is_vector or feature.has_many)]
+    if section.available is None:
+        if section.unavailable is not None:
+            why = "no attribute has these values; set serve.recommend.available too"
+            job.reject(("serve", "recommend", "unavailable"), why)
+        return
+
+    attributes = (feature for feature in features if feature.attribute_of == section.item)
+    allowed = [
+        feature.name for feature in attributes if not (feature.is_vector or feature.has_many)
+    ]
     if section.available not in allowed:
         job.reject(
             ("serve", "recommend", "available"),
@@ -210,10 +261,14 @@ def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
     """
     settings = job.settings
     draw = settings.drawn_negatives
-    if draw is None or (section := settings.serve.recommend) is None:
+    section = settings.serve.recommend
+    if draw is None or section is None:
         return None
-    own = (feature.to_feature() for feature in settings.features if feature.name == section.item)
-    is_drawn = any(name in draw.columns for feature in own for name in feature.columns)
+
+    item_features = (
+        feature.to_feature() for feature in settings.features if feature.name == section.item
+    )
+    is_drawn = any(name in draw.columns for feature in item_features for name in feature.columns)
     return (draw.per_record, draw.pool) if is_drawn else None
 
 
@@ -222,15 +277,19 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     settings = job.settings
     if settings.explode is not None:
         return None
+
     computed = {name: column.of for name, column in (settings.computed or {}).items()}
     missing = settings.missing_strings
     features = [section.to_feature() for section in settings.features]
     if settings.drawn_negatives is None:
         return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
+
     # With generated negatives, clicks have no label, so a record with only an item ID may be an anonymous click. Such a
     # record therefore counts as a catalog update only if it is explicitly marked as one.
     rule = UpdateRule.from_features(features, labels, computed, missing)
-    return rule and replace(rule, reads_marks=drawn_negative_settings(job) is not None)
+    if rule is None:
+        return None
+    return replace(rule, reads_marks=drawn_negative_settings(job) is not None)
 
 
 def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
@@ -247,12 +306,12 @@ def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
 
 
 def _computed_columns(job: LoadedJob) -> tuple[ComputedColumn, ...]:
-    found = []
+    columns = []
     for name, section in (job.settings.computed or {}).items():
         with job.located_at("computed", name):
             function = import_function(section.function, job.document.folder)
-            found.append(ComputedColumn(name, function, dict(section.of)))
-    return tuple(found)
+            columns.append(ComputedColumn(name, function, dict(section.of)))
+    return tuple(columns)
 
 
 def _unscaled_features(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
@@ -275,6 +334,7 @@ def features_with_stored_names(job: LoadedJob, features: FeatureSpec) -> tuple[V
     # is an exception, because storing the original ID of each item in a sequence would add that item to the catalog.
     shared = wanted - {features.recommended}
     wanted |= {feature.name for feature in features.fid_features if feature.target in shared}
+
     return tuple(
         feature
         for feature in features.features
@@ -297,6 +357,7 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
         path = ["serve", "recommend", "value"]
     if weights is None:
         return None
+
     from trilith.model.value import ValueFormula
 
     conditions = {head.name: head.conditions for head in model_heads(job)}
@@ -310,6 +371,7 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
             job.reject((*path, name), f"{name} is not a label{hint}")
     if not any(weights.values()):
         job.reject((*path,), "every item would have the value 0; give a label another weight")
+
     return ValueFormula(
         tuple(weights.get(name, 0.0) for name in conditions), (*conditions.values(),)
     )
@@ -325,12 +387,14 @@ def resolve_explode(
     section = job.settings.explode
     if section is None:
         return None
+
     source = job.settings.source.format
     if section.separator is None and source in _WITHOUT_LISTS:
         job.reject(
             ("explode",),
             f'explode has no separator, and {source} files have no lists; set one, such as separator: "|"',
         )
+
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
     vectors = {
@@ -352,8 +416,9 @@ def resolve_event_time(job: LoadedJob) -> EventTimeSpec | OffsetClock:
     """Return how event time is determined: from a timestamp column, or else from the record order."""
     section = job.settings.event_time
     if section is None:
-        known = EVENT_TIMES.get(job.settings.source.format)
-        return OffsetClock() if known is None else EventTimeSpec(*known)
+        implied = EVENT_TIMES.get(job.settings.source.format)
+        return OffsetClock() if implied is None else EventTimeSpec(*implied)
+
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
         job.reject((*path, "format"), "format cannot be combined with unit; keep one of them")
@@ -362,6 +427,7 @@ def resolve_event_time(job: LoadedJob) -> EventTimeSpec | OffsetClock:
             path,
             "give either column, or records_per_s to use the order of the records as time",
         )
+
     if section.records_per_s is not None:
         if (section.unit, section.format, section.zone) != (None, None, None):
             job.reject(
@@ -385,19 +451,20 @@ def has_event_time(job: LoadedJob) -> bool:
     return job.settings.event_time is not None or job.settings.source.format in EVENT_TIMES
 
 
-_KEY = ("source", "unique")
-
-
 def resolve_deduplication(job: LoadedJob) -> UniqueEvents | None:
     """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
     if section is None:
         return None
+
     if section.column in (settings.computed or {}):
-        job.reject(_KEY, f"found {section.column}, which is computed; name a column of the records")
+        job.reject(
+            _UNIQUE_PATH, f"found {section.column}, which is computed; name a column of the records"
+        )
     if section.within < 1:
-        job.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
+        job.reject((*_UNIQUE_PATH, "within"), "the window is below a second; set it to 1s or more")
+
     draw = settings.drawn_negatives
     return UniqueEvents(
         section.column,

@@ -36,39 +36,55 @@ def assign_slots(sections: Sequence[FeatureSection], stored: Features | None) ->
     follow, each in the lowest positive slot that was never used, unless the job file sets one.
     """
     if stored is None:
-        by_place = tuple(
-            (place + 1 if section.slot is None else section.slot)
-            if isinstance(section, FidFeatureSection)
-            else 0
-            for place, section in enumerate(sections)
-        )
-        listed = [
-            slot for slot, section in zip(by_place, sections, strict=True) if not section.is_added
-        ]
-        unused = (slot for slot in count(len(listed) + 1) if slot not in listed)
-        added = islice(unused, len(sections) - len(listed))
-        return FeatureSlots(tuple(range(len(sections))), (*listed, *added))
-    places = {section.name: place for place, section in enumerate(sections)}
-    known = {feature.name: feature for feature in stored}
-    # A renamed feature has the slot of its old name, and keeps its position too.
-    heirs = {
-        section.slot: place
-        for place, section in enumerate(sections)
-        if isinstance(section, FidFeatureSection) and section.slot and section.name not in known
-    }
-    kept = (places.get(feature.name, heirs.get(feature.slot or 0)) for feature in stored)
-    order = dict.fromkeys(place for place in (*kept, *places.values()) if place is not None)
-    slots = [0] * len(sections)
+        return FeatureSlots(tuple(range(len(sections))), _slots_of_new_model(sections))
+
+    order = _stored_order(sections, stored)
+    stored_by_name = {feature.name: feature for feature in stored}
     taken = {feature.slot for feature in stored}
     taken |= {section.slot for section in sections if isinstance(section, FidFeatureSection)}
     free = (slot for slot in count(1) if slot not in taken)
+
+    slots = [0] * len(sections)
     for place in order:
         section = sections[place]
         if not isinstance(section, FidFeatureSection):
             continue
-        before = known.get(section.name)
+        before = stored_by_name.get(section.name)
         slot = section.slot
         if slot is None and before is not None and not before.borrows_rows:
             slot = before.slot
         slots[place] = next(free) if slot is None else slot
-    return FeatureSlots(tuple(order), tuple(slots))
+    return FeatureSlots(order, tuple(slots))
+
+
+def _slots_of_new_model(sections: Sequence[FeatureSection]) -> tuple[int, ...]:
+    """Number the listed features by their position from 1. Features that the task added come last."""
+    listed = []
+    for place, section in enumerate(sections):
+        if section.is_added:
+            continue
+        if isinstance(section, FidFeatureSection):
+            listed.append(place + 1 if section.slot is None else section.slot)
+        else:
+            listed.append(0)
+
+    unused = (slot for slot in count(len(listed) + 1) if slot not in listed)
+    added = islice(unused, len(sections) - len(listed))
+    return (*listed, *added)
+
+
+def _stored_order(sections: Sequence[FeatureSection], stored: Features) -> tuple[int, ...]:
+    """Return the indices of the sections: stored features in their stored order, and then new ones."""
+    places = {section.name: place for place, section in enumerate(sections)}
+    stored_names = {feature.name for feature in stored}
+    # A renamed feature has the slot of its old name, and keeps its position too.
+    renamed_by_slot = {
+        section.slot: place
+        for place, section in enumerate(sections)
+        if isinstance(section, FidFeatureSection)
+        and section.slot
+        and section.name not in stored_names
+    }
+
+    kept = (places.get(feature.name, renamed_by_slot.get(feature.slot or 0)) for feature in stored)
+    return tuple(dict.fromkeys(place for place in (*kept, *places.values()) if place is not None))

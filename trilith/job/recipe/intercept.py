@@ -19,8 +19,10 @@ INTERCEPT = "_intercept"
 def intercept_feature(entries: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
     """Return the `features` entry of a constant ID, or None if the entries have IDs or no numeric column."""
     numbers = [entry for entry in entries if entry["kind"] == "numeric"]
-    if not numbers or any(entry["kind"] not in ("numeric", "vector", "text") for entry in entries):
+    has_ids = any(entry["kind"] not in ("numeric", "vector", "text") for entry in entries)
+    if has_ids or not numbers:
         return None
+
     column = numbers[0].get("column") or numbers[0]["name"]
     # Every value is above the only boundary.
     return {

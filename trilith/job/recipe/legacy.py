@@ -26,12 +26,14 @@ def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     """Return the recipe that a checkpoint was trained with. Only the job knows the slate column."""
     statistics = [feature for feature in stored.features or () if feature.kind == Statistic.kind]
     ids = [dict(feature.settings).get("ids", "").split(", ") for feature in statistics]
+    # A statistic's name ends with its measure or context. Only the full set has an "age", and only slates a "size".
     suffixes = {feature.name.rpartition(" ")[2] for feature in statistics}
-    found = StatisticsSet(len(ids), _slate_roles(ids, suffixes), is_reduced="age" not in suffixes)
+    summary = StatisticsSet(len(ids), _slate_roles(ids, suffixes), is_reduced="age" not in suffixes)
+
     return ModelRecipe(
         LEGACY_VERSION,
         slates=configured_slates(job) if "size" in suffixes else NO_SLATES,
-        statistics=Decision(found if statistics else None),
+        statistics=Decision(summary if statistics else None),
         stacking=Decision(STACKING in stored.dense, "the store was created this way"),
         initial_bias=Decision(None if BASE_RATE in stored.dense else 0.0),
     )
@@ -40,10 +42,14 @@ def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
 def _slate_roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
     """Infer the roles of features from the IDs by which each statistic is counted."""
     singles = tuple(dict.fromkeys(names[0] for names in ids if len(names) == 1 and names[0]))
-    if pairs := [names for names in ids if len(names) > 1]:
-        shared, items = (tuple(dict.fromkeys(pair[at] for pair in pairs)) for at in (0, 1))
+    pairs = [names for names in ids if len(names) > 1]
+    if pairs:
+        shared = tuple(dict.fromkeys(pair[0] for pair in pairs))
+        items = tuple(dict.fromkeys(pair[1] for pair in pairs))
         # The user is the only shared feature that is also counted on its own.
-        return SlateRoles(items, shared, next((name for name in singles if name in shared), None))
+        user = next((name for name in singles if name in shared), None)
+        return SlateRoles(items, shared, user)
+
     # In slates, items have ranks. A feature without ranks is the user.
     if "size" in suffixes and "rank" not in suffixes:
         return SlateRoles((), singles, next(iter(singles), None))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, product
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,71 +28,89 @@ if TYPE_CHECKING:
 # The number of features that are also counted alone. Members of pairs come first.
 _MOST_SINGLES = 48
 # The low bits of a float32 that buckets ignore: in pairs without boundaries, and for a number alone.
-_COARSE, _FINE = 23, 15
+_COARSE = 23
+_FINE = 15
 # A numeric label says more per example than a click, so it is also counted in buckets that are halved this often.
 _SPLITS = 0, 2, 4
 
 
 def with_cross_counts(
-    given: RecipeInputs, features: FeatureSpec
+    inputs: RecipeInputs, features: FeatureSpec
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
-    job = given.job
-    wanted = given.job.settings.pairs
+    job = inputs.job
+    wanted = job.settings.pairs
     loss = Defaults(job).loss
     if wanted is None:
         reason = "weighted rows may be aggregates, whose counts would leak labels"
         is_weighted = job.settings.weight and loss.logistic_labels
         return features, Decision(None, reason if is_weighted else "", "pairs")
+
     if loss.of_numbers and job.settings.base is not None:
         advice = "set pairs: off, also in the base model's job"
         job.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
-    if loss.of_numbers and Defaults(job).initial_bias(given.stored).value is not None:
+    if loss.of_numbers and Defaults(job).initial_bias(inputs.stored).value is not None:
         job.reject(
             ("pairs",),
             "a regression with raw logits or an initial bias has no pair counts; set pairs: off",
         )
+
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
     members = _countable_features(job, features, section.boundaries or {})
     if not members:
         job.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
-    if section.of is None:
-        crosses = {feature.name for feature in features.fid_features if feature.member_names}
-        names = [name for name in members if name not in crosses]
-        every = ((first, last) for at, last in enumerate(names) for first in names[:at])
-        pairs: Sequence[Sequence[str]] = list(islice(every, MOST_PAIRS))
-        reason = "the first pairs of features; `trilith init` selects by gain"
-        reason = reason if next(every, None) else "all pairs of features"
-    else:
-        pairs = section.of
-        reason = "the job lists them"
-        _check_feature_pairs(job, pairs, members)
-    pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
-    singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
-    counted: list[tuple[Member, ...]] = [
-        (_standalone_member(members[name]),) for name in singles[:_MOST_SINGLES]
-    ]
-    counted += [(members[first], members[other]) for first, other in pairs]
+    pairs, reason = _select_pairs(job, section, features, members)
+
     shares = LabelShares(loss) if isinstance(loss, NumericLoss) else None
-    if shares:
-        bucketed = [*((name,) for name in singles[:_MOST_SINGLES]), *pairs]
-        finer = (
-            tuple(_subdivide_buckets(members[name], bits) for name in key)
-            for bits in _SPLITS
-            for key in bucketed
-        )
-        counted = [*dict.fromkeys([*counted, *finer])]
     counts = PairCounts(
-        tuple(counted),
+        _counted_keys(members, pairs, splits_buckets=shares is not None),
         {name: loss.heads.index(name) if loss.heads else 0 for name in loss.stacked_labels},
         features.dense_width,
         section.max_rows,
         shares,
     )
     with job.located_at("pairs"):
-        inputs = (*features.features, *counts.features)
-        features = replace(features, features=inputs, enrichers=(counts,))
+        extended = (*features.features, *counts.features)
+        features = replace(features, features=extended, enrichers=(counts,))
     return features, Decision(len(pairs), reason, "pairs.of")
+
+
+def _select_pairs(
+    job: LoadedJob, section: PairsSection, features: FeatureSpec, members: Mapping[str, Member]
+) -> tuple[list[tuple[str, ...]], str]:
+    """Return the distinct pairs of feature names to count, and the reason that the user is shown."""
+    if section.of is None:
+        crosses = {feature.name for feature in features.fid_features if feature.member_names}
+        names = [name for name in members if name not in crosses]
+        all_pairs = ((first, last) for index, last in enumerate(names) for first in names[:index])
+        pairs: Sequence[Sequence[str]] = list(islice(all_pairs, MOST_PAIRS))
+        if next(all_pairs, None) is None:
+            reason = "all pairs of features"
+        else:
+            reason = "the first pairs of features; `trilith init` selects by gain"
+    else:
+        pairs = section.of
+        reason = "the job lists them"
+        _check_feature_pairs(job, pairs, members)
+
+    return list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs)), reason
+
+
+def _counted_keys(
+    members: Mapping[str, Member], pairs: Sequence[tuple[str, ...]], *, splits_buckets: bool
+) -> tuple[tuple[Member, ...], ...]:
+    """Return the keys by which labels are counted: single features, pairs, and optionally their finer buckets."""
+    paired = {name for pair in pairs for name in pair}
+    singles = sorted(members, key=lambda name: name not in paired)[:_MOST_SINGLES]
+    keys: list[tuple[Member, ...]] = [(_standalone_member(members[name]),) for name in singles]
+    keys += [(members[first], members[second]) for first, second in pairs]
+    if not splits_buckets:
+        return tuple(keys)
+
+    names_by_key = [*((name,) for name in singles), *pairs]
+    for bits, names in product(_SPLITS, names_by_key):
+        keys.append(tuple(_subdivide_buckets(members[name], bits) for name in names))
+    return tuple(dict.fromkeys(keys))
 
 
 def _countable_features(
@@ -100,20 +118,24 @@ def _countable_features(
 ) -> dict[str, Member]:
     """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
     layout = features.layout
-    found: dict[str, Member] = {f.name: Ids(f.name, f.slot) for f in layout.fields if not f.pooling}
+    members: dict[str, Member] = {
+        field.name: Ids(field.name, field.slot) for field in layout.fields if not field.pooling
+    }
     numbers = {feature.name: feature for feature in features.dense if isinstance(feature, Numeric)}
     for name in sorted(boundaries.keys() - numbers.keys()):
         problem = f"{name} is not a numeric feature{did_you_mean(name, numbers)}; remove this entry"
         job.reject(("pairs", "boundaries", name), problem)
+
     for name, feature in numbers.items():
         with np.errstate(all="ignore"):
             edges = feature.to_model_input(
                 np.unique(np.array(boundaries.get(name, ()), np.float64))
             )
         bits = 0 if len(edges) else _COARSE
-        found[name] = Buckets(name, layout.dense_slices[name].start, bits, tuple(edges.tolist()))
+        members[name] = Buckets(name, layout.dense_slices[name].start, bits, tuple(edges.tolist()))
+
     return {
-        name: member for name, member in found.items() if name not in (*features.held, INTERCEPT)
+        name: member for name, member in members.items() if name not in (*features.held, INTERCEPT)
     }
 
 
@@ -127,24 +149,30 @@ def _subdivide_buckets(member: Member, bits: int) -> Member:
         return member
     if not member.edges:
         return member._replace(ignored_bits=_COARSE - bits)
+
     edges = np.array(member.edges)
     shares = np.arange(1, 2**bits) / 2**bits
-    outer = 4**shares - 1
     inner = edges[:-1, None] + np.diff(edges)[:, None] * shares
-    ends = edges[0] - (edges[1] - edges[0]) * outer, edges[-1] + (edges[-1] - edges[-2]) * outer
-    found = np.unique(np.concatenate([edges, inner.ravel(), *ends]).astype(np.float32))
-    return member._replace(edges=tuple(found.tolist()))
+
+    # The outer buckets are unbounded, so their new edges lie at growing distances of 0 to 3 widths.
+    distances = 4**shares - 1
+    below = edges[0] - (edges[1] - edges[0]) * distances
+    above = edges[-1] + (edges[-1] - edges[-2]) * distances
+
+    all_edges = np.concatenate([edges, inner.ravel(), below, above]).astype(np.float32)
+    return member._replace(edges=tuple(np.unique(all_edges).tolist()))
 
 
 def _check_feature_pairs(
     job: LoadedJob, pairs: Sequence[Sequence[str]], members: Mapping[str, Member]
 ) -> None:
-    for at, pair in enumerate(pairs):
+    for index, pair in enumerate(pairs):
         if len(pair) != 2 or pair[0] == pair[1]:
-            job.reject(("pairs", "of", at), "give two different features; one may be a cross")
-        for name in (name for name in pair if name not in members):
-            job.reject(
-                ("pairs", "of", at),
-                f"found {name}, which is not a feature with one ID or number per example and "
-                f"no in_requests{did_you_mean(name, members)}; correct or remove this pair",
-            )
+            job.reject(("pairs", "of", index), "give two different features; one may be a cross")
+        for name in pair:
+            if name not in members:
+                job.reject(
+                    ("pairs", "of", index),
+                    f"found {name}, which is not a feature with one ID or number per example and "
+                    f"no in_requests{did_you_mean(name, members)}; correct or remove this pair",
+                )

@@ -26,9 +26,14 @@ class DefaultPooling:
     ) -> None:
         self._job = job
         sections = job.settings.features
-        self._lists = {s.name for s in sections if s.kind in KINDS and KINDS[s.kind].has_many}
+        self._lists = {
+            section.name
+            for section in sections
+            if section.kind in KINDS and KINDS[section.kind].has_many
+        }
         # The oldest checkpoints do not describe their features, and their default was the sum.
         self._is_legacy = learned is not None and stored is None
+
         reset = () if learned is None else learned.reset
         # A reset feature keeps its stored pooling if it is part of a cross, or the cross would have to be reset too.
         crossed = {name for feature in stored or () for name in feature.members}
@@ -38,6 +43,7 @@ class DefaultPooling:
             if feature.name in crossed or feature.name not in reset
         )
         self._stored = {feature.name: feature for feature in kept}
+
         names = {section.name for section in sections}
         self._removed = [feature for name, feature in self._stored.items() if name not in names]
 
@@ -45,9 +51,9 @@ class DefaultPooling:
         """Return a feature with its default pooling, or unchanged if its kind has no pooling."""
         if not isinstance(feature, FidFeature) or feature.pooling is None:
             return feature
-        feature = _with_pooling(
-            feature, self._stored_pooling(feature) or self._new_pooling(feature)
-        )
+
+        pooling = self._stored_pooling(feature) or self._new_pooling(feature)
+        feature = _with_pooling(feature, pooling)
         if is_unstable_sum_pooling(feature, self._job):
             logger.warning("%s", unstable_sum_warning(feature.name))
         return feature
@@ -66,11 +72,12 @@ class DefaultPooling:
 
     def _new_pooling(self, feature: FidFeature) -> str:
         # A cross of single IDs pools nothing, but the setting is part of the model's fingerprint.
-        if self._is_legacy or self._lists.isdisjoint((feature.name, *feature.member_names)):
+        reads_list = not self._lists.isdisjoint((feature.name, *feature.member_names))
+        if self._is_legacy or not reads_list:
             return "sum"
-        return (
-            "mean" if is_unstable_sum_pooling(_with_pooling(feature, "sum"), self._job) else "sqrtn"
-        )
+        if is_unstable_sum_pooling(_with_pooling(feature, "sum"), self._job):
+            return "mean"
+        return "sqrtn"
 
 
 def _with_pooling(feature: Any, pooling: str) -> FidFeature:

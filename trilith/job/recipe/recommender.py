@@ -25,8 +25,10 @@ def selection_rules(job: LoadedJob) -> SelectionRules | None:
     """Return the job's selection rules with their user, or None if it has none. Raises JobFileError."""
     task = task_of(job)
     path = ("serve", "recommend", "selection")
-    if (rules := task.selection) is None:
+    rules = task.selection
+    if rules is None:
         return None
+
     users = [
         feature.name
         for feature in job.settings.features
@@ -37,21 +39,25 @@ def selection_rules(job: LoadedJob) -> SelectionRules | None:
     ]
     if rules.user is None and len(users) < 2:
         return replace(rules, user=next(iter(users), None))
+
     if rules.user not in users:
-        found = f"found {rules.user}" if rules.user else "is missing"
+        problem = f"found {rules.user}" if rules.user else "is missing"
         allowed = ", ".join(users) or "none"
         job.reject(
-            (*path, "user"), f"{found}; name the feature that identifies the user: {allowed}"
+            (*path, "user"), f"{problem}; name the feature that identifies the user: {allowed}"
         )
     return rules
 
 
 def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureLayout:
     """Return the layout of the features, with the attributes and selection rules of the recommended items."""
-    own = (feature for feature in features.features if feature.attribute_of)
-    attributes = tuple(feature for feature in own if feature.attribute_of == features.recommended)
+    all_attributes = (feature for feature in features.features if feature.attribute_of)
+    attributes = tuple(
+        feature for feature in all_attributes if feature.attribute_of == features.recommended
+    )
     if not (attributes or features.selection):
         return features.layout
+
     contexts = tuple(
         feature
         for feature in features.input_features

@@ -22,6 +22,7 @@ def with_item_sampling(job: LoadedJob, features: FeatureSpec, model: Model) -> F
     if not (isinstance(options, PyTorchModel) and core and "items" in core.loss_arguments):
         require_compatible(job.document, "loss without items")
         return features
+
     require_compatible(job.document, "loss with items")
     if job.settings.drawn_negatives and features.drawn is None:
         problem = f"the module's loss() takes items; add the column of {features.recommended}"

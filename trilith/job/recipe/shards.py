@@ -65,54 +65,30 @@ def build_shard_specs(
     job = defaults.job
     learned = defaults.learned
     _check_tables(job, features)
+
     described = describe_features(features)
     reserved: Features = ()
     if learned is not None and learned.description.features is not None:
         reserved = removed_stored_features(learned.description.features, described, learned.reset)
         described = (*described, *reserved)
+
     tables = tuple(
         _with_reserved_slots(
             _table_spec(defaults, features, name, model, shards), learned, reserved
         )
         for name in features.tables
     )
-    named = {feature.slot for feature in features_with_stored_names(job, features)}
-    items = {
-        feature.slot for feature in features.fid_features if feature.name == features.recommended
-    }
-    ttl_s = {
-        policy.slot: policy.ttl_s
-        for table in tables
-        for policy in table.slots
-        if policy.slot in items
-    }
-    kept = name_table_specs({slot: ttl_s.get(slot) for slot in named}) if named else ()
+    name_tables = _name_tables(job, features, tables)
     with job.located_at("dense"):
-        dense = [
-            DenseSpec(
-                name,
-                shape.shape,
-                shape.optimizer or defaults.dense_optimizer(name, features.layout),
-                None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
-                shape.parts,
-                shape.initial,
-                weight_decay=None if shape.optimizer else job.settings.dense.weight_decay,
-            )
-            for name, shape in model.dense_shapes().items()
-        ]
-        if any(isinstance(table.optimizer, Kalman) for table in tables):
-            names = (("", 1), *((field.name, 1) for field in features.layout.fields))
-            dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
-        optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
-        stored = learned.description.dense if learned else {}
-        dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
+        dense = _dense_specs(defaults, features, model, tables)
     _check_sizes(job, initial_batch_size(job, defaults.recipe), features, tables, dense)
+
     labels = predicted_labels(job)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with job.located_at("tables"):
         whole = ShardSpec(
             model=fingerprint,
-            tables=(*tables, *kept),
+            tables=(*tables, *name_tables),
             dense=tuple(dense),
             seed=job.settings.train.seed,
             features=described,
@@ -123,11 +99,62 @@ def build_shard_specs(
             labels=tuple(labels) or None,
             label_targets=tuple(labels.values()),
         )
+
     if variables := getattr(find_module_core(model), "variables", None):
         with job.located_at("model"):
             whole = variables.attach_to(whole, learned.description if learned else None)
     with job.located_at("train", "shards"):
         return specs_by_shard(whole, shards)
+
+
+def _name_tables(
+    job: LoadedJob, features: FeatureSpec, tables: Sequence[TableSpec]
+) -> Sequence[TableSpec]:
+    """Return the tables of original ID strings. Only those of recommended items expire with their embeddings."""
+    named_slots = {feature.slot for feature in features_with_stored_names(job, features)}
+    if not named_slots:
+        return ()
+
+    item_slots = {
+        feature.slot for feature in features.fid_features if feature.name == features.recommended
+    }
+    ttl_s = {
+        policy.slot: policy.ttl_s
+        for table in tables
+        for policy in table.slots
+        if policy.slot in item_slots
+    }
+    return name_table_specs({slot: ttl_s.get(slot) for slot in named_slots})
+
+
+def _dense_specs(
+    defaults: Defaults, features: FeatureSpec, model: Model, tables: Sequence[TableSpec]
+) -> list[DenseSpec]:
+    """Return the model's dense variables, followed by those that only training needs."""
+    job = defaults.job
+    learned = defaults.learned
+    dense = [
+        DenseSpec(
+            name,
+            shape.shape,
+            shape.optimizer or defaults.dense_optimizer(name, features.layout),
+            None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
+            shape.parts,
+            shape.initial,
+            weight_decay=None if shape.optimizer else job.settings.dense.weight_decay,
+        )
+        for name, shape in model.dense_shapes().items()
+    ]
+
+    if any(isinstance(table.optimizer, Kalman) for table in tables):
+        names = (("", 1), *((field.name, 1) for field in features.layout.fields))
+        dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
+
+    # A stored variable stays even if the job no longer has the setting that needed it.
+    optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
+    stored = learned.description.dense if learned else {}
+    dense += [spec for spec, setting in optional.items() if setting or spec.name in stored]
+    return dense
 
 
 def _check_sizes(
@@ -145,9 +172,10 @@ def _check_sizes(
             f"the model has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are "
             "possible: lower hidden, rank or dim",
         )
-    tabled = sum(len(features.tables[table.name]) * table.width for table in tables)
-    layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
-    floats = batch_size * (tabled + layers)
+
+    embedding_floats = sum(len(features.tables[table.name]) * table.width for table in tables)
+    layer_floats = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
+    floats = batch_size * (embedding_floats + layer_floats)
     if floats > _MOST_BATCH_FLOATS:
         job.reject(
             ("train", "batch_size"),
@@ -166,6 +194,7 @@ def _check_tables(job: LoadedJob, features: FeatureSpec) -> None:
                 f"{did_you_mean(section.table, known)}; add it to tables, or use one of "
                 f"{', '.join(sorted(known))}",
             )
+
     for name in job.settings.tables:
         if filter_name_tables([name]):
             job.reject(
@@ -186,15 +215,18 @@ def _with_reserved_slots(
     """Keep removed features' ID namespaces in a table, so that their embeddings stay until they expire."""
     if learned is None or not reserved:
         return table
-    known = {policy.slot for policy in table.slots}
+
+    used_slots = {policy.slot for policy in table.slots}
     stored = learned.description.tables.get(table.name)
     settings = {} if stored is None else stored.slots
-    more = {
+    reserved_policies = {
         feature.slot: SlotPolicy(feature.slot, parse_slot_ttl(settings.get(feature.slot, "")))
         for feature in reserved
-        if feature.table == table.name and feature.slot is not None and feature.slot not in known
+        if feature.table == table.name
+        and feature.slot is not None
+        and feature.slot not in used_slots
     }
-    return replace(table, slots=(*table.slots, *more.values()))
+    return replace(table, slots=(*table.slots, *reserved_policies.values()))
 
 
 def _table_spec(
@@ -210,6 +242,7 @@ def _table_spec(
         )
     with job.located_at(*path, "initializer"):
         initializer = _initializer(section.initializer, defaults, model.leading_zeros)
+
     optimizer = defaults.row_optimizer(name, features.layout)
     if not isinstance(optimizer, Kalman):
         needs_kalman = defaults.loss.of_numbers or not job.settings.model.is_linear
@@ -220,6 +253,7 @@ def _table_spec(
     state = np.ones((1, optimizer.state_width(1)), np.float32)
     if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
         require_compatible(job.document, "optimizer without confidence")
+
     slots = _slot_policies(job, features, name)
     capacity = section.capacity_rows
     optional: dict[str, Any] = {}
@@ -259,24 +293,21 @@ def _initializer(
 
 
 def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[SlotPolicy, ...]:
+    """Return the policy of each slot of a table. If features share a slot, the one that sets a policy decides."""
     slot_of = {field.name: field.slot for field in features.layout.fields if field.table == table}
     policies: dict[int, SlotPolicy] = {}
-    plain: dict[int, SlotPolicy] = {}
+    default_policies: dict[int, SlotPolicy] = {}
     for place, section in enumerate(job.settings.features):
         if not isinstance(section, FidFeatureSection) or section.name not in slot_of:
             continue
         path: KeyPath = ("features", place)
         _check_feature(job, section, path)
-        on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
-        if section.learning_rate == 0 and (section.ttl or "evict" in on_full):
-            problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
-            job.reject((*path, "learning_rate"), problem)
-        if 0 < (section.learning_rate or 0) < 1e-9:
-            job.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")
+        _check_learning_rate(job, section, table, path)
+
         with job.located_at(*path):
             policy = _slot_policy(section, slot_of[section.name])
-        plain.setdefault(policy.slot, SlotPolicy(policy.slot))
-        if policy == plain[policy.slot]:
+        default_policies.setdefault(policy.slot, SlotPolicy(policy.slot))
+        if policy == default_policies[policy.slot]:
             continue
         if policies.setdefault(policy.slot, policy) != policy:
             job.reject(
@@ -285,7 +316,7 @@ def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[S
                 "admission or learning_rate; set these in one of them only, or give it a slot of its "
                 "own",
             )
-    return tuple({**plain, **policies}.values())
+    return tuple({**default_policies, **policies}.values())
 
 
 def _check_feature(job: LoadedJob, section: FidFeatureSection, path: KeyPath) -> None:
@@ -298,6 +329,17 @@ def _check_feature(job: LoadedJob, section: FidFeatureSection, path: KeyPath) ->
         job.reject(
             (*path, "admission"), "give either after: N or probability: P, or leave admission out"
         )
+
+
+def _check_learning_rate(
+    job: LoadedJob, section: FidFeatureSection, table: str, path: KeyPath
+) -> None:
+    on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
+    if section.learning_rate == 0 and (section.ttl or "evict" in on_full):
+        problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
+        job.reject((*path, "learning_rate"), problem)
+    if 0 < (section.learning_rate or 0) < 1e-9:
+        job.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")
 
 
 def _slot_policy(section: FidFeatureSection, slot: int) -> SlotPolicy:
@@ -331,6 +373,7 @@ def _model_fingerprint(
     settings = defaults.job.settings
     # Quantiles were running means in earlier releases, and their meaning has not changed.
     renamed = {QuantileSketch.name: RunningMean.name}
+
     described = {
         "features": features.fingerprint(),
         "model": defaults.with_layer_widths(settings.model).identity_settings(),
@@ -339,9 +382,12 @@ def _model_fingerprint(
             for table in tables
         },
         "dense": {
-            variable.name: [variable.shape, renamed.get(rule, rule), variable.init_scale]
+            variable.name: [
+                variable.shape,
+                renamed.get(variable.optimizer.name, variable.optimizer.name),
+                variable.init_scale,
+            ]
             for variable in dense
-            for rule in [variable.optimizer.name]
         },
         "seed": settings.train.seed,
     }

@@ -28,17 +28,23 @@ def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
     slate = job.settings.slate_column
     if not isinstance(source, FilesSource) or source.shuffle is False:
         return None
+
     time = job.settings.event_time
     inferred = spec.recipe.inferred_slates.value
     group = inferred.column if inferred else slate
     events = spec.task.events
     is_forced = source.shuffle or spec.recipe.ignores_order.value
+
+    # Records that share a time and are grouped by a column are shuffled within that time.
     has_ties = time and spec.recipe.has_grouped_ties and source.order_by in (None, time.column)
     if has_ties and not is_forced and not has_traits(job.document, _KEEPS_TIES):
         is_forced = bool(events) or not has_traits(job.document, "stored attribute")
         group = events.user if events else group
-    if not is_forced and (not spec.recipe.shuffles or has_traits(job.document, _NEEDS_ORDER)):
+
+    shuffles_by_default = spec.recipe.shuffles and not has_traits(job.document, _NEEDS_ORDER)
+    if not (is_forced or shuffles_by_default):
         return None
+
     from trilith.ingest.sources.ordering.shuffled import ShuffleRule
 
     ids = examples.id_columns

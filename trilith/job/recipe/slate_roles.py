@@ -26,43 +26,52 @@ _DIFFER = 0.05
 
 
 def slate_item_feature(
-    job: LoadedJob, features: FeatureSpec, page: str | None, sample: DataSample | None
+    job: LoadedJob, features: FeatureSpec, slate_column: str | None, sample: DataSample | None
 ) -> str | None:
     """Return the name of the item ID feature of a job with slates, or None if it cannot be determined."""
-    if (page is None and job.settings.explode is None) or not has_event_time(job):
+    has_slates = slate_column is not None or job.settings.explode is not None
+    if not (has_slates and has_event_time(job)):
         return None
-    known = [
+
+    id_features = [
         feature
         for feature in features.fid_features
         if feature.columns and (feature.pooling is None or not feature.has_many)
     ]
-    roles = _observed_roles(job, features, known, page, sample)
+    roles = _observed_roles(job, features, id_features, slate_column, sample)
     return None if roles is None else next(iter(roles.items), None)
 
 
 def decide_slate_roles(
-    given: RecipeInputs, features: FeatureSpec, known: dict[str, FidFeature], slates: Slates | None
+    inputs: RecipeInputs,
+    features: FeatureSpec,
+    id_features: dict[str, FidFeature],
+    slates: Slates | None,
 ) -> SlateRoles:
     """Return which ID features describe items, context and the user. By default, all are item features."""
-    section = given.job.settings.slates
-    if isinstance(section, SlatesSection) and section.items and not given.is_loaded:
-        return _roles_from_items(tuple(dict.fromkeys(section.items)), known.values())
-    if given.stored is not None and given.stored.statistics.value is not None:
-        roles = given.stored.statistics.value.roles
-        items = tuple(name for name in roles.items if name in known)
-        shared = tuple(name for name in roles.shared if name in known)
-        return SlateRoles(items, shared, roles.who if roles.who in known else None)
-    found = slates and _observed_roles(
-        given.job, features, [*known.values()], slates.column, given.sample
-    )
-    return found or SlateRoles(tuple(known))
+    section = inputs.job.settings.slates
+    if isinstance(section, SlatesSection) and section.items and not inputs.is_loaded:
+        return _roles_from_items(tuple(dict.fromkeys(section.items)), id_features.values())
+
+    if inputs.stored is not None and inputs.stored.statistics.value is not None:
+        roles = inputs.stored.statistics.value.roles
+        items = tuple(name for name in roles.items if name in id_features)
+        shared = tuple(name for name in roles.shared if name in id_features)
+        return SlateRoles(items, shared, roles.who if roles.who in id_features else None)
+
+    observed = None
+    if slates is not None:
+        observed = _observed_roles(
+            inputs.job, features, list(id_features.values()), slates.column, inputs.sample
+        )
+    return observed or SlateRoles(tuple(id_features))
 
 
 def _observed_roles(
     job: LoadedJob,
     features: FeatureSpec,
-    known: Sequence[FidFeature],
-    page: str | None,
+    id_features: Sequence[FidFeature],
+    slate_column: str | None,
     sample: DataSample | None,
 ) -> SlateRoles | None:
     """Infer which features vary within a slate, from `explode` or the first records. Return None if unknown.
@@ -71,56 +80,63 @@ def _observed_roles(
     """
     explode = job.settings.explode
     if explode is not None:
-        made = {*explode.lists}
+        exploded = {*explode.lists}
         items = [
             feature.name
-            for feature in known
-            if not made.isdisjoint(_feature_columns(feature, features))
+            for feature in id_features
+            if not exploded.isdisjoint(_feature_columns(feature, features))
         ]
-        shared = [feature.name for feature in known if feature.name not in items]
+        shared = [feature.name for feature in id_features if feature.name not in items]
         return SlateRoles(tuple(items), tuple(shared), next(iter(shared), None))
-    wanted = [feature for feature in known if feature.columns]
-    assert page is not None  # noqa: S101  # slates come from lists or from a column
-    columns = tuple(
-        dict.fromkeys([*(name for feature in wanted for name in feature.columns), page])
-    )
+
+    with_columns = [feature for feature in id_features if feature.columns]
+    assert slate_column is not None  # noqa: S101  # slates come from lists or from a column
+    feature_columns = [name for feature in with_columns for name in feature.columns]
+    columns = tuple(dict.fromkeys([*feature_columns, slate_column]))
     records = None if sample is None else sample.first_records(columns)
     if records is None or records.num_rows < 2:
-        return _configured_roles(job, known)
+        return _configured_roles(job, id_features)
+
     # The records of a slate need not be adjacent.
-    keys = slate_keys(records, [page], features.missing)
+    keys = slate_keys(records, [slate_column], features.missing)
     order = np.argsort(keys, kind="stable")
     groups = keys[order]
-    is_same = groups[1:] == groups[:-1]
-    same = int(np.count_nonzero(is_same))
-    shown, shared_ids = dict[str, int](), dict[str, int]()
-    for feature in wanted:
-        ids = column_fids(
-            np.uint64(0), to_identifiers(records.column(feature.columns[0]))[0], features.missing
-        )[order]
-        differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
-        (shown if differ else shared_ids)[feature.name] = len(
-            np.unique(ids[ids != MISSING_IDENTITY])
-        )
+    is_same_slate = groups[1:] == groups[:-1]
+    adjacent_pairs = np.count_nonzero(is_same_slate)
+
+    # These map each feature to its number of distinct IDs.
+    item_ids: dict[str, int] = {}
+    shared_ids: dict[str, int] = {}
+    for feature in with_columns:
+        values = to_identifiers(records.column(feature.columns[0]))[0]
+        ids = column_fids(np.uint64(0), values, features.missing)[order]
+        distinct = len(np.unique(ids[ids != MISSING_IDENTITY]))
+        changes = np.count_nonzero(is_same_slate & (ids[1:] != ids[:-1]))
+        if changes > _DIFFER * adjacent_pairs:
+            item_ids[feature.name] = distinct
+        else:
+            shared_ids[feature.name] = distinct
+
     # Slates with one candidate do not show which features vary.
-    if not shown and (configured := _configured_roles(job, known)):
+    if not item_ids and (configured := _configured_roles(job, id_features)):
         return configured
-    who = max(shared_ids, key=shared_ids.__getitem__, default=None)
-    items = sorted(shown, key=lambda name: -shown[name])
-    return SlateRoles(tuple(items), tuple(shared_ids), who)
+
+    user = max(shared_ids, key=shared_ids.__getitem__, default=None)
+    items = sorted(item_ids, key=lambda name: -item_ids[name])
+    return SlateRoles(tuple(items), tuple(shared_ids), user)
 
 
-def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles | None:
+def _configured_roles(job: LoadedJob, id_features: Sequence[FidFeature]) -> SlateRoles | None:
     """Identify the item features from serve.impressions.item, if the stream does not show them yet."""
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
-    items = tuple(feature.name for feature in known if item in feature.columns)
-    return _roles_from_items(items, known) if items else None
+    items = tuple(feature.name for feature in id_features if item in feature.columns)
+    return _roles_from_items(items, id_features) if items else None
 
 
-def _roles_from_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRoles:
+def _roles_from_items(items: tuple[str, ...], id_features: Iterable[FidFeature]) -> SlateRoles:
     shared = tuple(
-        feature.name for feature in known if feature.columns and feature.name not in items
+        feature.name for feature in id_features if feature.columns and feature.name not in items
     )
     return SlateRoles(items, shared, next(iter(shared), None))
 

@@ -23,52 +23,83 @@ _SINGLE_ROWS = Decision[Slates | None](None, "most of the first slates have one 
 _LEAST_RECORDS = 16
 
 
-def decide_slates(given: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
+def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
-    settings = given.job.settings
-    own = configured_slates(given.job)
-    if (preset := task_of(given.job).presets.slates) is not None:
+    settings = inputs.job.settings
+    configured = configured_slates(inputs.job)
+    preset = task_of(inputs.job).presets.slates
+    if preset is not None:
         return preset
-    is_new = given.version > LEGACY_VERSION
-    trained = given.stored or (given.base if is_new else None)
-    kept = trained.slates if trained and trained.statistics.value else None
-    if settings.slates is not None and not (kept and given.is_loaded):
-        if settings.slates != "off" and own.value is None:
-            given.job.reject((_KEY,), "no column identifies the slates; set slates.column")
-        return NO_SLATES if settings.slates == "off" else own
-    if kept is not None:
-        if own.value and kept.value:
-            return own
-        if (
-            given.is_loaded
-            or kept == _SINGLE_ROWS
-            or not (_model_declares_slates(own) or _model_declares_slates(kept))
-        ):
-            return kept
-    if not is_new or own.value is None or own.value.column is None:
-        return own
-    sample = given.sample if settings.statistics else None
-    records = None if sample is None else sample.first_records([own.value.column])
+
+    trained = _trained_slates(inputs)
+    if settings.slates is not None and not (trained and inputs.is_loaded):
+        if settings.slates == "off":
+            return NO_SLATES
+        if configured.value is None:
+            inputs.job.reject((_KEY,), "no column identifies the slates; set slates.column")
+        return configured
+
+    if trained is not None:
+        if configured.value and trained.value:
+            return configured
+        is_declared = _model_declares_slates(configured) or _model_declares_slates(trained)
+        if inputs.is_loaded or trained == _SINGLE_ROWS or not is_declared:
+            return trained
+
+    if inputs.version <= LEGACY_VERSION:
+        return configured
+    return _confirm_slates(inputs, configured, missing)
+
+
+def _trained_slates(inputs: RecipeInputs) -> Decision[Slates | None] | None:
+    """Return the slates with which the stored or base model counted its statistics, if it has any."""
+    recipe = inputs.stored
+    if recipe is None and inputs.version > LEGACY_VERSION:
+        recipe = inputs.base
+    return recipe.slates if recipe and recipe.statistics.value else None
+
+
+def _confirm_slates(
+    inputs: RecipeInputs, configured: Decision[Slates | None], missing: MissingStrings
+) -> Decision[Slates | None]:
+    """Return the configured slates if the first records, or else the job file, show that they hold several items."""
+    slates = configured.value
+    if slates is None or slates.column is None:
+        return configured
+
+    sample = inputs.sample if inputs.job.settings.statistics else None
+    records = None if sample is None else sample.first_records([slates.column])
     if records is not None and len(records) >= _LEAST_RECORDS:
-        keys = slate_keys(records, own.value.keys, missing)
+        keys = slate_keys(records, slates.keys, missing)
         if is_in_slate(keys).any():
-            return own if len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys)) else _SINGLE_ROWS
-    return own if _model_declares_slates(own) or _ranks_candidates(given.job) else NO_SLATES
+            are_large_enough = len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys))
+            return configured if are_large_enough else _SINGLE_ROWS
+
+    if _model_declares_slates(configured) or _ranks_candidates(inputs.job):
+        return configured
+    return NO_SLATES
 
 
 def configured_slates(job: LoadedJob) -> Decision[Slates | None]:
     """Return how the job file groups examples, whether or not the model compares them."""
     settings = job.settings
-    named = settings.slate_column
-    column = named or (
-        REQUEST if settings.join and not settings.explode else task_of(job).presets.slate_column
-    )
+    column: str | None
+    if settings.slate_column:
+        column = settings.slate_column
+    elif settings.join and not settings.explode:
+        column = REQUEST
+    else:
+        column = task_of(job).presets.slate_column
+
+    keys: tuple[str, ...] = (column,) if column else ()
     draw = settings.drawn_negatives
-    keys = tuple(filter(None, [column, DRAWN_SLATE if draw and draw.per_record else None]))
+    if draw and draw.per_record:
+        keys += (DRAWN_SLATE,)
+
     if settings.explode:
         return Decision(Slates(None, keys), "each record lists its items", "explode")
     slates = Slates(column, keys)
-    if named:
+    if settings.slate_column:
         return Decision(slates, "the job names this column", _KEY)
     if DRAWN_SLATE in keys:
         return Decision(slates, "negatives are drawn for each record", "negatives.draw")
@@ -91,6 +122,7 @@ def _ranks_candidates(job: LoadedJob) -> bool:
         return settings.slates != "off"
     if task_of(job).candidate or (logged and logged.top):
         return True
+
     item = ITEM if logged is None else logged.item
     return any({item, POSITION} & {*section.to_feature().columns} for section in settings.features)
 

@@ -25,15 +25,18 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
+# State that the job no longer needs gets the shortest TTL, so that expiry removes it.
+_UNUSED_TTL_S = 1
+
 
 def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
     """Add the components (enrichers) that compute stateful features, such as histories."""
     expires = any(getattr(feature, "ttl", None) for feature in job.settings.features)
-    enrichers = [
-        enricher for make in ENRICHERS if (enricher := make(features, expires=expires)).features
-    ]
+    candidates = [make(features, expires=expires) for make in ENRICHERS]
+    enrichers = [enricher for enricher in candidates if enricher.features]
     if not enrichers:
         return features
+
     is_tallied = counter_record_columns(job) is not None
     return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
 
@@ -57,31 +60,40 @@ def with_state_tables(
         stored = {
             name: migrate_table(name, learned.description.tables[name]) for name in sorted(names)
         }
+
     slots = {feature.name: feature.slot for feature in features.fid_features}
-    tables = [*shards[0].tables, *([] if unique is None else [unique.table_spec()])]
+    tables = list(shards[0].tables)
+    if unique is not None:
+        tables.append(unique.table_spec())
     if features.statistics is not None:
         tables.append(features.statistics.table_spec(slots))
     # If several tables have a slot, the TTL of the last one applies.
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
+
     stateful: list[Enricher | RetrievalLog] = [*features.enrichers]
     if features.recommended is not None:
         from trilith.model.recommender.retrieval_logs import retrieval_logs
 
         stateful += retrieval_logs(features)
+
     for enricher in stateful:
         if isinstance(enricher, PairCounts):
             tables.append(enricher.table_spec(ttl_s, len(shards)))
         elif enricher is not features.statistics:
             width = enricher.width
-            own = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
-            if (before := stored.get(enricher.table)) is not None:
-                width = max(width, before.width)
-                own = {**dict.fromkeys(before.slots, 1), **own}
-            tables.append(state_table_spec(enricher.table, width, enricher.rule, own))
-    for name, before in stored.items():
+            slot_ttls = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
+            stored_table = stored.get(enricher.table)
+            if stored_table is not None:
+                width = max(width, stored_table.width)
+                slot_ttls = {**dict.fromkeys(stored_table.slots, _UNUSED_TTL_S), **slot_ttls}
+            tables.append(state_table_spec(enricher.table, width, enricher.rule, slot_ttls))
+
+    for name, stored_table in stored.items():
         if all(table.name != name for table in tables):
-            unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
-            tables.append(replace(state_table_spec(name, before.width, *unused), is_served=False))
+            slot_ttls = dict.fromkeys(stored_table.slots, _UNUSED_TTL_S)
+            rule = Overwrite(stored_table.optimizer)
+            unused = state_table_spec(name, stored_table.width, rule, slot_ttls)
+            tables.append(replace(unused, is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
 
 
@@ -102,9 +114,18 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
             return None
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None
-    checked = () if settings.guard is None else settings.guard.columns
-    slate = settings.slate_column
-    names = {*used_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
-    names |= {POSITION} if has_rules else set()
-    # A nested field such as a.b also needs its parent column a.
-    return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")
+
+    names = {*used_columns(job), REQUEST, ITEM, SCORE}
+    if settings.guard is not None:
+        names.update(settings.guard.columns)
+    if settings.slate_column:
+        names.add(settings.slate_column)
+    if has_rules:
+        names.add(POSITION)
+    return frozenset(column for name in names for column in _with_parents(name))
+
+
+def _with_parents(name: str) -> list[str]:
+    """Return a nested field and the columns that contain it: a, a.b and a.b.c for a.b.c."""
+    parts = name.split(".")
+    return [".".join(parts[: depth + 1]) for depth in range(len(parts))]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.defaults import Defaults
@@ -25,118 +25,166 @@ if TYPE_CHECKING:
 
     from trilith.job.model_recipe import RecipeInputs, Slates
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.features import FeatureSpec
+    from trilith.model.features import FeatureSpec, FidFeature
     from trilith.model.features.statistic import Context, Measure
 
 _PATH = ("statistics",)
+# In a store without a recipe, a model whose full set would be larger got the reduced set.
 _LEGACY_LIMIT = 256
+# In a slate, a statistic gives three inputs: its value, and its lead and rank among the slate's items.
 _IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
 
+class _Selection(NamedTuple):
+    """The keys to count and the model inputs to derive from them. The rest explains the choice (StatisticsSet)."""
+
+    counted: tuple[CounterKey, ...]
+    inputs: tuple[Statistic, ...]
+    roles: SlateRoles
+    reason: str
+    is_reduced: bool = False
+
+
 def with_statistics(
-    given: RecipeInputs, features: FeatureSpec, slates: Slates | None
+    recipe_inputs: RecipeInputs, features: FeatureSpec, slates: Slates | None
 ) -> tuple[FeatureSpec, Decision[StatisticsSet | None]]:
     """Add the job's statistics to its features, and return the decision too. Raises JobFileError."""
-    job = given.job
-    wanted = given.job.settings.statistics
+    job = recipe_inputs.job
+    wanted = job.settings.statistics
     if wanted is None:
         return features, Decision(None)
+
     section = StatisticsSection() if wanted == "auto" else wanted
-    known = {
+    id_features = {
         feature.name: feature
         for feature, field in zip(features.fid_features, features.layout.fields, strict=True)
         if field.pooling is None
     }
-    _check_names(job, section.of or (), known, (*_PATH, "of"))
+    _check_names(job, section.of or (), id_features, (*_PATH, "of"))
     labels = task_of(job).counted_labels()
-    for at, window_s in enumerate(section.windows):
-        if window_s % TICK_S:
-            job.reject(
-                (*_PATH, "windows", at),
-                f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
-            )
-    windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
+    windows_s = _resolve_windows(job, section)
     measured = _counted_outcomes(job, section.count, labels)
-    has_slates = slates is not None
-    is_reduced = False
+
     if section.of is not None:
-        roles = SlateRoles(tuple(section.of))
-        reason = "the full set for each listed feature"
         counted, inputs = _statistics_for_features(
-            section.of, labels, windows_s, has_slates=has_slates
+            section.of, labels, windows_s, has_slates=slates is not None
         )
+        roles = SlateRoles(tuple(section.of))
+        selection = _Selection(counted, inputs, roles, "the full set for each listed feature")
     else:
-        # A bandit's crosses, and fixed features such as the position, are neither items nor users.
-        skipped = {
-            *features.held,
-            *(feature.name for feature in job.settings.features if feature.is_added),
-        }
-        known = {name: feature for name, feature in known.items() if name not in skipped}
-        if isinstance(job.settings.slates, SlatesSection):
-            _check_names(job, job.settings.slates.items, known, ("slates", "items"))
-        roles = decide_slate_roles(given, features, known, slates)
-        is_legacy = given.version == LEGACY_VERSION
-        if has_slates and (roles.items or is_legacy):
-            counted, inputs = _slate_statistics(roles, labels, windows_s)
-            items = ", ".join(roles.items) or "none"
-            reason = f"item features: {items}; user: {roles.who or 'none'}"
-        else:
-            names = roles.items if is_legacy else (*roles.items, *roles.shared)
-            counted, inputs = _statistics_for_features(names, labels, windows_s, has_slates=False)
-            reason = "the full set for each ID feature"
-            if why := _reduced_statistics_reason(given, len(inputs)):
-                is_reduced = True
-                reason = f"a few for each ID feature, because {why}"
-                inputs = tuple(_reduced_statistics(counted, labels, windows_s))
-            inputs = (*inputs, *_slate_size_statistics(has_slates=has_slates))
+        roles = _automatic_roles(recipe_inputs, features, id_features, slates)
+        selection = _select_by_role(
+            recipe_inputs, roles, labels, windows_s, has_slates=slates is not None
+        )
+
     inputs = tuple(
         statistic
-        for statistic in inputs
+        for statistic in selection.inputs
         if statistic.context == "size" or (statistic.outcome or VIEW) in measured
     )
     inputs = (*inputs, *_mean_statistics(section.mean, inputs, windows_s))
     used = {statistic.of for statistic in inputs}
-    counted = tuple(key for key in counted if key in used)
+    counted = tuple(key for key in selection.counted if key in used)
+
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with job.located_at(*_PATH):
-        _ = statistics.rule
+        _ = statistics.rule  # building the merge rule validates it
         features = replace(
             features,
             features=(*features.features, *inputs),
             enrichers=(*features.enrichers, statistics),
         )
-    return features, Decision(
-        StatisticsSet(len(inputs), roles, is_reduced), reason, "statistics.of"
-    )
+    summary = StatisticsSet(len(inputs), selection.roles, selection.is_reduced)
+    return features, Decision(summary, selection.reason, "statistics.of")
+
+
+def _resolve_windows(job: LoadedJob, section: StatisticsSection) -> tuple[int, ...]:
+    """Return the distinct windows in seconds, shortest first. Raises JobFileError."""
+    for index, window_s in enumerate(section.windows):
+        if window_s % TICK_S:
+            job.reject(
+                (*_PATH, "windows", index),
+                f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
+            )
+    return tuple(sorted({round(window_s) for window_s in section.windows}))
+
+
+def _automatic_roles(
+    recipe_inputs: RecipeInputs,
+    features: FeatureSpec,
+    id_features: dict[str, FidFeature],
+    slates: Slates | None,
+) -> SlateRoles:
+    """Return the roles of the features that get statistics if the job lists none. Raises JobFileError."""
+    job = recipe_inputs.job
+    # A bandit's crosses, and fixed features such as the position, are neither items nor users.
+    skipped = {
+        *features.held,
+        *(feature.name for feature in job.settings.features if feature.is_added),
+    }
+    id_features = {name: feature for name, feature in id_features.items() if name not in skipped}
+
+    if isinstance(job.settings.slates, SlatesSection):
+        _check_names(job, job.settings.slates.items, id_features, ("slates", "items"))
+    return decide_slate_roles(recipe_inputs, features, id_features, slates)
+
+
+def _select_by_role(
+    recipe_inputs: RecipeInputs,
+    roles: SlateRoles,
+    labels: Sequence[str],
+    windows_s: Sequence[int],
+    *,
+    has_slates: bool,
+) -> _Selection:
+    """Select statistics that compare a slate's items, or else the same statistics for every ID feature."""
+    is_legacy = recipe_inputs.version == LEGACY_VERSION
+    if has_slates and (roles.items or is_legacy):
+        counted, inputs = _slate_statistics(roles, labels, windows_s)
+        items = ", ".join(roles.items) or "none"
+        reason = f"item features: {items}; user: {roles.who or 'none'}"
+        return _Selection(counted, inputs, roles, reason)
+
+    names = roles.items if is_legacy else (*roles.items, *roles.shared)
+    counted, inputs = _statistics_for_features(names, labels, windows_s, has_slates=False)
+    reason = "the full set for each ID feature"
+    why_reduced = _reduced_statistics_reason(recipe_inputs, len(inputs))
+    if why_reduced:
+        reason = f"a few for each ID feature, because {why_reduced}"
+        inputs = tuple(_reduced_statistics(counted, labels, windows_s))
+
+    inputs = (*inputs, *_slate_size_statistics(has_slates=has_slates))
+    return _Selection(counted, inputs, roles, reason, is_reduced=bool(why_reduced))
 
 
 def _check_names(
     job: LoadedJob, names: Sequence[str], known: Collection[str], path: tuple[str, ...]
 ) -> None:
-    for at, name in enumerate(names):
+    for index, name in enumerate(names):
         if name not in known:
             job.reject(
-                (*path, at),
+                (*path, index),
                 f"found {name}, which is not a feature with one ID per "
                 f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
             )
 
 
-def _reduced_statistics_reason(given: RecipeInputs, full: int) -> str | None:
+def _reduced_statistics_reason(recipe_inputs: RecipeInputs, full: int) -> str | None:
     """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
-    is_new = given.version > LEGACY_VERSION
-    model = given.job.settings.model
-    if (base := given.base) is not None:
+    has_current_rules = recipe_inputs.version > LEGACY_VERSION
+    model = recipe_inputs.job.settings.model
+    if (base := recipe_inputs.base) is not None:
         of_base = base.statistics.value
-        is_full = (is_new or base.stacking.value) and of_base and not of_base.is_reduced
+        is_full = (has_current_rules or base.stacking.value) and of_base and not of_base.is_reduced
         return None if is_full else "the base model has no more"
+
     if not model.has_layers:
         return "more would slow this model down"
-    if not is_new and full > _LEGACY_LIMIT:
+    if not has_current_rules and full > _LEGACY_LIMIT:
         return f"the store was created with a limit of {_LEGACY_LIMIT}"
-    if is_new and Defaults(given.job).loss.of_numbers and not model.dependencies:
+    if has_current_rules and Defaults(recipe_inputs.job).loss.of_numbers and not model.dependencies:
         return None
-    return None if decide_stacking(given).value else "more add noise without stacking"
+    return None if decide_stacking(recipe_inputs).value else "more add noise without stacking"
 
 
 def _mean_statistics(
@@ -156,10 +204,10 @@ def _counted_outcomes(
 ) -> Collection[str]:
     """Return the event types (views and labels) that the job file key statistics.count selects."""
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
-    for at, name in enumerate(names or ()):
+    for index, name in enumerate(names or ()):
         if name not in outcomes:
             job.reject(
-                (*_PATH, "count", at),
+                (*_PATH, "count", index),
                 f"found {name}, which is not a label{did_you_mean(name, outcomes)}; allowed: "
                 f"{', '.join(outcomes)}",
             )
@@ -217,32 +265,38 @@ def _reduced_statistics(
 def _slate_statistics(
     roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int]
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
-    day = windows_s[-2:][:1]
+    """Return the keys and inputs for items, for their pairs with shared features, and for the user."""
+    second_longest = windows_s[-2:][:1]  # or the only window
     longest = windows_s[-1:]
-    found: list[Statistic] = []
+
+    inputs: list[Statistic] = []
     for item in roles.items:
-        found += _full_statistics(CounterKey((item,)), labels, windows_s, _IN_SLATES)
+        inputs += _full_statistics(CounterKey((item,)), labels, windows_s, _IN_SLATES)
         for name in roles.shared:
             pair = CounterKey((name, item))
             if name == roles.who:
-                found += _expand_statistics(pair, "count", (VIEW, *labels), longest)
-                found += _expand_statistics(pair, "rate", labels, longest)
-                found += _expand_statistics(pair, "age", ("",))
-                found += _expand_statistics(pair, "since", (VIEW,))
+                inputs += _expand_statistics(pair, "count", (VIEW, *labels), longest)
+                inputs += _expand_statistics(pair, "rate", labels, longest)
+                inputs += _expand_statistics(pair, "age", ("",))
+                inputs += _expand_statistics(pair, "since", (VIEW,))
             else:
-                found += _expand_statistics(pair, "count", labels, day, _IN_SLATES)
-                found += _expand_statistics(pair, "rate", labels, day, _IN_SLATES)
+                inputs += _expand_statistics(pair, "count", labels, second_longest, _IN_SLATES)
+                inputs += _expand_statistics(pair, "rate", labels, second_longest, _IN_SLATES)
+
     if roles.who is not None:
-        who = CounterKey((roles.who,))
-        found += _expand_statistics(who, "rate", labels, windows_s[-2:])
-        found += _expand_statistics(who, "count", (VIEW,), day)
-        found += _expand_statistics(who, "since", (VIEW, *labels))
+        user = CounterKey((roles.who,))
+        inputs += _expand_statistics(user, "rate", labels, windows_s[-2:])
+        inputs += _expand_statistics(user, "count", (VIEW,), second_longest)
+        inputs += _expand_statistics(user, "since", (VIEW, *labels))
         if roles.items:
-            after = CounterKey((roles.who, roles.items[0]), after=True)
-            found += _expand_statistics(after, "count", labels[:1], day, _IN_SLATES)
-            found += _expand_statistics(after, "count", labels[:1], longest, _IN_SLATES)
-            found += _expand_statistics(after, "rate", labels[:1], longest, _IN_SLATES)
-            found += _expand_statistics(after, "count", (VIEW,), longest)
-    counted = tuple(dict.fromkeys(statistic.of for statistic in found))
+            transition = CounterKey((roles.who, roles.items[0]), after=True)
+            inputs += _expand_statistics(
+                transition, "count", labels[:1], second_longest, _IN_SLATES
+            )
+            inputs += _expand_statistics(transition, "count", labels[:1], longest, _IN_SLATES)
+            inputs += _expand_statistics(transition, "rate", labels[:1], longest, _IN_SLATES)
+            inputs += _expand_statistics(transition, "count", (VIEW,), longest)
+
+    counted = tuple(dict.fromkeys(statistic.of for statistic in inputs))
     # With few windows, some inputs are duplicates.
-    return counted, (*dict.fromkeys(found), *_slate_size_statistics(has_slates=True))
+    return counted, (*dict.fromkeys(inputs), *_slate_size_statistics(has_slates=True))

@@ -43,24 +43,27 @@ _HEADS_EXAMPLES = 32
 _COUNTED_EXAMPLES = 512
 # The longer a model has trained, the less each example changes it, and the larger its batches can be. The batches of a
 # model with layers therefore start to double after 2**10 batches, and grow to at most 2**12 examples.
-_LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
+_LAYER_BATCHES_LOG2 = 10
+_LAYER_EXAMPLES_LOG2 = 12
 # A DeepFM with at least this many IDs per example is "wide". It trains per batch, which is faster than per-example
 # updates and almost as accurate.
 _WIDE_IDS = 128
 # The batches of a wide DeepFM grow from 32 to 256 examples. They start small, because a new model changes quickly.
-_WIDE_EXAMPLES, _OF_WIDE = 32, BatchSizeGrowth(10, 3)
+_WIDE_EXAMPLES = 32
+_OF_WIDE = BatchSizeGrowth(after=10, most_doublings=3)
+_LARGEST_WIDE_BATCH = _WIDE_EXAMPLES << _OF_WIDE.most_doublings
 _WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
 # A model that is updated per example doubles its batch size twice, from 2**16 examples on. That gives most of the gain in
 # speed. Larger batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
-_OF_EXAMPLES = BatchSizeGrowth(16, 2)
+_OF_EXAMPLES = BatchSizeGrowth(after=16, most_doublings=2)
 # The growth of batches for a model with pair counts (label counts per pair of features). The regression on those counts
 # is updated only once per batch, so a new model needs frequent batches. Growth starts after 2**20 examples.
-_OF_PAIRS = BatchSizeGrowth(20, 2)
+_OF_PAIRS = BatchSizeGrowth(after=20, most_doublings=2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
 
 def decide_training_mode(
-    given: RecipeInputs,
+    inputs: RecipeInputs,
     recipe: ModelRecipe,
     features: FeatureSpec,
     model: Model,
@@ -69,79 +72,131 @@ def decide_training_mode(
     is_local: bool,
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
-    job = given.job
-    settings = given.job.settings
+    job = inputs.job
+    settings = job.settings
     tables = shards[0].tables
     optimizers = [table.optimizer for table in tables if table.name in features.tables]
     has_fast_layers = recipe.fast_layers and isinstance(settings.model, DeepFmModel)
     is_wide = (
         recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
     )
-    grain = _decide_grain(given, optimizers, is_wide=is_wide)
+
+    grain = _decide_grain(inputs, optimizers, is_wide=is_wide)
     if grain.value != "batch" and has_traits(job.document, "dense step settings"):
         grain = Decision("batch", "clipping, weight decay and warm-up need batches", "dense")
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    first = initial_batch_size(job, recipe)
-    growth = None if settings.train.batch_size else task_of(job).presets.growth
-    if not (growth or settings.train.batch_size or task_of(job).heads()):
-        if grain == _WIDE:
-            first = _WIDE_EXAMPLES
-            growth = _OF_WIDE
-        elif settings.model.has_layers:
-            is_grouped = recipe.slates.value and features.slate_columns
-            # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
-            # the whole batch is predicted before any of those updates.
-            is_fresh = grain.value == "example" and resolve_delay(job) is None
-            if is_fresh or (settings.statistics and is_grouped):
-                values = features.layout.values_per_example
-                growth = _layer_growth(first, values, is_fast=recipe.fast_layers and is_fresh)
-        elif per_example and _is_batch_size_invariant(given, features, tables):
-            growth = _OF_EXAMPLES
-        elif grain.value == "example" and features.pair_counts is not None:
-            growth = _OF_PAIRS if resolve_delay(job) is None else None
-    reason = "the job sets it" if settings.train.batch_size else "the default for this model"
-    if recipe.scales_batches and settings.model.has_layers and not settings.train.batch_size:
-        usual = BatchSizes(first, growth, reason)
-        first, growth, reason = scale_batches(usual, model, features.layout.values_per_example)
-    if features.stride and not settings.train.batch_size:
-        # The size counts records, and a retrieval loss leaves most of them out.
-        first = first * features.stride * (1 + (features.drawn or [0])[0])
-        growth = None
-    if growth and growth.most_doublings:
-        reason += f", which grows in long{', dense' if growth.density else ''} streams"
-    size = Decision(first, reason, "train.batch_size")
-    precision = Defaults(job).precision
-    if (wanted := precision.value) != "float32":
-        from trilith.model.models import bfloat16
 
-        here = "bfloat16" if bfloat16.is_bfloat16_selected(wanted) else "float32"
-        reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
-        precision = Decision(here if is_local else "per worker", reason, precision.key)
+    if settings.train.batch_size:
+        sizes = BatchSizes(settings.train.batch_size, None, "the job sets it")
+    else:
+        usual = _usual_batches(inputs, recipe, features, tables, grain, per_example=per_example)
+        sizes = _adapt_batches(usual, job, recipe, features, model)
+
     counted = () if features.statistics is None else features.statistics.counted
-    counts_transitions = any(key.after for key in counted)
-    return TrainingMode(updates, size, grain.value, growth, precision, counts_transitions)
+    return TrainingMode(
+        updates=updates,
+        batch_size=_explain_batch_size(sizes),
+        grain=grain.value,
+        growth=sizes.growth,
+        precision=_decide_precision(job, is_local=is_local),
+        counts_transitions=any(key.after for key in counted),
+    )
+
+
+def _usual_batches(
+    inputs: RecipeInputs,
+    recipe: ModelRecipe,
+    features: FeatureSpec,
+    tables: Sequence[TableSpec],
+    grain: Decision[Grain],
+    *,
+    per_example: bool,
+) -> BatchSizes:
+    """Return the default batch size and its growth for this kind of model."""
+    job = inputs.job
+    settings = job.settings
+    first = initial_batch_size(job, recipe)
+    growth = task_of(job).presets.growth
+    reason = "the default for this model"
+    if growth or task_of(job).heads():
+        return BatchSizes(first, growth, reason)
+    if grain == _WIDE:
+        return BatchSizes(_WIDE_EXAMPLES, _OF_WIDE, reason)
+
+    # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
+    # the whole batch is predicted before any of those updates.
+    is_fresh = grain.value == "example" and resolve_delay(job) is None
+    if settings.model.has_layers:
+        is_grouped = recipe.slates.value and features.slate_columns
+        if is_fresh or (settings.statistics and is_grouped):
+            values = features.layout.values_per_example
+            growth = _layer_growth(first, values, is_fast=recipe.fast_layers and is_fresh)
+    elif per_example and _is_batch_size_invariant(inputs, features, tables):
+        growth = _OF_EXAMPLES
+    elif is_fresh and features.pair_counts is not None:
+        growth = _OF_PAIRS
+    return BatchSizes(first, growth, reason)
+
+
+def _adapt_batches(
+    sizes: BatchSizes, job: LoadedJob, recipe: ModelRecipe, features: FeatureSpec, model: Model
+) -> BatchSizes:
+    """Adapt the default batch sizes to the size of the model's layers, and to a retrieval loss."""
+    if recipe.scales_batches and job.settings.model.has_layers:
+        sizes = scale_batches(sizes, model, features.layout.values_per_example)
+
+    if features.stride:
+        # The size counts records, and a retrieval loss leaves most of them out.
+        negatives_per_record = features.drawn[0] if features.drawn else 0
+        records = sizes.size * features.stride * (1 + negatives_per_record)
+        sizes = BatchSizes(records, None, sizes.reason)
+    return sizes
+
+
+def _explain_batch_size(sizes: BatchSizes) -> Decision[int]:
+    reason = sizes.reason
+    if sizes.growth and sizes.growth.most_doublings:
+        streams = "long, dense streams" if sizes.growth.density else "long streams"
+        reason += f", which grows in {streams}"
+    return Decision(sizes.size, reason, "train.batch_size")
+
+
+def _decide_precision(job: LoadedJob, *, is_local: bool) -> Decision[str]:
+    """Return the precision of matrix products. On a cluster, each worker's CPU decides it."""
+    precision = Defaults(job).precision
+    wanted = precision.value
+    if wanted == "float32":
+        return precision
+
+    from trilith.model.models import bfloat16
+
+    here = "bfloat16" if bfloat16.is_bfloat16_selected(wanted) else "float32"
+    reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
+    return Decision(here if is_local else "per worker", reason, precision.key)
 
 
 def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
     """Return how the batches of a model with layers grow. `values` is the number of IDs and numbers per example."""
     log2 = first.bit_length() - 1
-    most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, (VALUES_AT_ONCE // values).bit_length() - 1))
+    fitting_log2 = (VALUES_AT_ONCE // values).bit_length() - 1
+    most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, fitting_log2))
     doubled_below = min(_PUSH_EXAMPLES, 1 << most_log2) if is_fast else 0
     return BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, most_log2 - log2, doubled_below)
 
 
 def _decide_grain(
-    given: RecipeInputs, optimizers: Sequence[Optimizer], *, is_wide: bool
+    inputs: RecipeInputs, optimizers: Sequence[Optimizer], *, is_wide: bool
 ) -> Decision[Grain]:
     """Decide whether a model with these embedding optimizers updates per example or per batch.
 
     The result "auto" leaves the choice to the deployment, because per-example updates may need one local shard.
     """
-    job = given.job
+    job = inputs.job
     settings = job.settings
     defaults = Defaults(job)
     sampling = resolve_negative_sampling(job)
+
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
     if defaults.supports_per_example and task_of(job).is_feed:
@@ -149,6 +204,7 @@ def _decide_grain(
     if not defaults.supports_per_example or task_of(job).presets.grain == "batch":
         key = "labels" if settings.labels else "model.kind"
         return Decision("batch", "this model has no per-example updates", key)
+
     if len(optimizers) != 1:
         return Decision("batch", "per-example updates need exactly one table", "tables")
     if not isinstance(optimizers[0], Kalman):
@@ -159,14 +215,14 @@ def _decide_grain(
         # The Kalman filter does not treat an example of weight 100 like 100 examples, so it would predict several times
         # too high.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
+
     # A wide DeepFM trains per batch only if its batches are small, because large ones lose quality. With statistics,
     # small batches would save no time, because each batch must read and update the statistics.
-    has_small_batches = (
-        settings.train.batch_size or 0
-    ) <= _WIDE_EXAMPLES << _OF_WIDE.most_doublings
+    has_small_batches = (settings.train.batch_size or 0) <= _LARGEST_WIDE_BATCH
     if is_wide and has_small_batches and settings.statistics is None:
         return _WIDE
-    if given.version == LEGACY_VERSION:
+
+    if inputs.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
     if job.document.value_at(("cluster", "staleness")):
         return Decision("auto", f"{_LOCAL_ONLY} with pipelining", "cluster.staleness")
@@ -179,13 +235,16 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
     defaults = Defaults(job)
     train = settings.train
     model = settings.model
-    if size := train.batch_size or task_of(job).presets.batch_size:
+
+    size = train.batch_size or task_of(job).presets.batch_size
+    if size:
         return size
     if defaults.loss.heads:
         return _HEADS_EXAMPLES
     if model.has_layers and settings.statistics is not None:
         is_plain = recipe.slates.value is None and defaults.loss.name == LOGISTIC.name
         return _PUSH_EXAMPLES if is_plain and model.by_example else _COUNTED_EXAMPLES
+
     in_steps = has_traits(job.document, "train.grain: batch, dense step settings")
     return _STEP_EXAMPLES if model.has_layers or (in_steps and model.by_example) else _PUSH_EXAMPLES
 
@@ -194,33 +253,34 @@ def batch_size_schedule(train: TrainingSettings, shards: int) -> Callable[[int],
     """Return the function that gives the batch size after a number of records."""
     # _OF_EXAMPLES suits only per-example updates. With the grain "auto", a job that was rescaled to several shards
     # updates per batch instead, so its batches must not grow.
-    if train.growth is None or (
-        train.growth == _OF_EXAMPLES and shards > 1 and train.grain == "auto"
-    ):
+    was_rescaled = train.growth == _OF_EXAMPLES and shards > 1 and train.grain == "auto"
+    if train.growth is None or was_rescaled:
         return lambda _: train.batch_size
     return partial(train.growth.size_at, train.batch_size)
 
 
 def _is_batch_size_invariant(
-    given: RecipeInputs, features: FeatureSpec, tables: Sequence[TableSpec]
+    inputs: RecipeInputs, features: FeatureSpec, tables: Sequence[TableSpec]
 ) -> bool:
     """Return whether per-example updates make the same predictions at any batch size."""
-    settings = given.job.settings
+    settings = inputs.job.settings
     # Each of these settings adds a step that runs once per batch, which makes predictions depend on the batch size.
     per_batch = (
         settings.calibration,
-        given.base,
-        resolve_delay(given.job),
+        inputs.base,
+        resolve_delay(inputs.job),
         settings.explode,
         settings.train.replay,
         settings.serve.recommend,
     )
-    return (
-        all(setting is None for setting in per_batch)
-        and not (features.layout.dense_width or features.is_stateful or features.slate_columns)
-        # Expiry, eviction and admission use the batch's event time or its random seed.
-        and not any(table.has_ttl or table.on_full == "evict" for table in tables)
-        and all(
-            isinstance(policy.admission, AdmitAll) for table in tables for policy in table.slots
-        )
+    if any(setting is not None for setting in per_batch):
+        return False
+    if features.layout.dense_width or features.is_stateful or features.slate_columns:
+        return False
+
+    # Expiry, eviction and admission use the batch's event time or its random seed.
+    removes_rows = any(table.has_ttl or table.on_full == "evict" for table in tables)
+    admits_all = all(
+        isinstance(policy.admission, AdmitAll) for table in tables for policy in table.slots
     )
+    return admits_all and not removes_rows
