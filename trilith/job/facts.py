@@ -109,6 +109,7 @@ def describe_recommender(plan: ModelSpec) -> str:
     }
     if NEIGHBORS not in sizes:
         return ""
+
     item = (
         2 * sizes[NEIGHBORS]
         + sizes[ITEMS]
@@ -175,6 +176,7 @@ def describe_store(plan: JobConfig) -> str:
     store = plan.store
     if store is None:
         return "none: the model is lost when the run ends; add store: {url: ...} to keep it"
+
     limits = []
     if store.keep.checkpoints is not None:
         limits.append(f"the latest {store.keep.checkpoints:,}")
@@ -186,6 +188,7 @@ def describe_store(plan: JobConfig) -> str:
         limits.append(f"within {format_size(store.keep.bytes)}")
     if store.keep.copies is not None:
         limits.append(f"within {store.keep.copies:g} times the model's size")
+
     kept = ", ".join(limits) or "all of them"
     every = format_duration(store.interval_s(plan.serve.sync_interval_s))
     if store.checkpoint_every_s is None:
@@ -196,10 +199,13 @@ def describe_store(plan: JobConfig) -> str:
 def describe_service(service: AdminSection | StatusPageSection | None) -> str:
     if service is None:
         return "off"
+
     port = "any free port" if service.port == 0 else f"port {service.port}"
     count = len(service.tokens)
-    tokens = "no token" if not count else "token" if count == 1 else f"{count} tokens"
-    tls = "no TLS" if service.tls is None else "TLS" if service.tls.ca is None else "mutual TLS"
+    tokens = {0: "no token", 1: "token"}.get(count, f"{count} tokens")
+    tls = "no TLS"
+    if service.tls is not None:
+        tls = "TLS" if service.tls.ca is None else "mutual TLS"
     return f"{service.host}, {port}, {tokens}, {tls}"
 
 
@@ -211,6 +217,7 @@ def describe_cluster(plan: JobConfig) -> str:
         )
     if plan.store is None or plan.store.url.startswith("memory:"):
         return "not possible: it needs a store that every machine reaches; add store: {url: ...}"
+
     cluster = plan.cluster
     serve = plan.serve
     held = f", each with 1/{serve.parts} of the rows" if serve.parts > 1 else ""

@@ -121,11 +121,9 @@ class ModelSpec:
         """
         texts = (text for text in self.examples.features.dense if isinstance(text, EncodedText))
         unpinned = tuple(text.name for text in texts if not (text.checksum or text.is_legacy))
-        return (
-            self.with_stored_model(TrainedModel(describe_model(self.shards), unpinned))
-            if unpinned
-            else self
-        )
+        if not unpinned:
+            return self
+        return self.with_stored_model(TrainedModel(describe_model(self.shards), reset=unpinned))
 
     def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:
         """Return the shard specs for another shard count. Raises SpecError or JobFileError if it is invalid."""
@@ -158,8 +156,14 @@ class ModelSpec:
         """Return the recommender for the top-k metrics of a model that retrieves by its embeddings."""
         from trilith.serving.recommend.in_training import TrainingRecommender
 
-        given = self.examples.features, self.make_model, self.shards, settings, SystemClock()
-        return TrainingRecommender(*given, is_strict=self.recipe.checks_towers)
+        return TrainingRecommender(
+            self.examples.features,
+            self.make_model,
+            self.shards,
+            settings,
+            SystemClock(),
+            is_strict=self.recipe.checks_towers,
+        )
 
     def predictor(
         self, replica: Replica, clock: Clock, weights: WeightSource | None = None

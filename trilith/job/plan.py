@@ -98,9 +98,12 @@ class Plan(JobConfig):
         plan = super().with_stored_model(learned, sample or self.sample)
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
+
+        # The data may suggest a shuffle, although the stored model has trained on its order as a sequence.
         is_sequence = self.recipe.ignores_order.value and not plan.recipe.ignores_order.value
         is_sequence |= self.recipe.has_grouped_ties and not plan.recipe.has_grouped_ties
         needs_order = self.shuffles and (is_sequence or not plan.recipe.shuffles)
+
         if self.open_source is not None and (needs_columns or needs_strings or needs_order):
             shuffles = self.shuffles and not needs_order
             return replace(plan, source=self.open_source(plan), shuffles=shuffles)

@@ -77,7 +77,8 @@ def resolve_plan(
     events_at: The host:port of an events service to read the streams from, instead of the disk.
     only_trains: Whether the source is used only for training. It may then hash IDs without keeping their strings.
     """
-    settings, follow = job.settings, options.get("follow", False)
+    settings = job.settings
+    follow = options.get("follow", False)
 
     def open_sample(columns: Sequence[str], is_unsorted: bool) -> Source:
         if source is not None:
@@ -92,6 +93,7 @@ def resolve_plan(
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
     train = config.train
+
     # A CSV reader is faster if it hashes IDs without creating strings. But strings are needed to generate negatives,
     # which replace IDs within a record, and to save the records that wait for labels, which a later job may read.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
@@ -99,6 +101,7 @@ def resolve_plan(
     reopen = partial(
         open_for_training, job, parses_ids=parses_ids, follow=follow, events_at=events_at
     )
+
     workers = train.workers if options.get("spread") is None else config.cluster.workers
     plan = Plan(
         **vars(config),
@@ -128,6 +131,7 @@ def open_for_training(
     examples = spec.examples
     train = spec.train
     shuffle = shuffle_rule(job, spec)
+
     needed = source_columns(examples, train)
     optional = dict.fromkeys(examples.optional_columns)
     if train.metrics.loop is not None:
@@ -135,12 +139,13 @@ def open_for_training(
 
         optional |= dict.fromkeys(loop_traffic_columns(train.metrics.loop))
     also = [name for name in optional if name not in needed]
-    opened = open_staged_source
+
+    open_records = open_staged_source
     if parses_ids:
         of_events = () if train.unique is None else (train.unique.column,)
         names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
-        opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
-    return opened(job, needed, also=also, follow=follow, events_at=events_at, shuffle=shuffle)
+        open_records = partial(open_source, ids=IdColumns(names, examples.features.missing))
+    return open_records(job, needed, also=also, follow=follow, events_at=events_at, shuffle=shuffle)
 
 
 def _build_job_config(
@@ -155,6 +160,7 @@ def _build_job_config(
     builder = JobSpecBuilder.of(
         job, shards=shards, base=options.get("base"), is_local=spread is None
     )
+
     if not reads_own_source or settings.join is None:
         spec = builder.new_spec(sample)
     else:
@@ -167,18 +173,25 @@ def _build_job_config(
             loop=resolve_closed_loop_spec(job, spec.examples.features.recommended),
         )
         spec = replace(spec, train=replace(spec.train, metrics=metrics))
+
     store = resolve_store_section(job, options.get("store"))
     serve = resolve_serve_section(job, None if spread is None else cluster.replicas)
     if follow:
         check_feedback_path(job)
     init_from = resolve_init_section(job, options.get("init_from"))
     check_warm_start(job, init_from, store)
+
     workers = spec.train.workers if spread is None else cluster.workers
+    store_url = store.url if store else None
+    join_opener = None
+    if settings.join is not None:
+        join_opener = partial(open_join, job, workers=workers, store_url=store_url)
+
     return JobConfig(
         **vars(spec),
         serve=replace(
             serve,
-            graph_store=store.url if store else None,
+            graph_store=store_url,
             is_configured=bool(job.document.value_at(("serve",))),
         ),
         store=store,
@@ -192,13 +205,9 @@ def _build_job_config(
         actions="actions" if settings.join is None else settings.join.actions,
         has_separate_joiners=settings.join is not None and settings.join.joiners is not None,
         cluster=cluster,
-        open_join=None
-        if settings.join is None
-        else partial(open_join, job, workers=workers, store_url=store.url if store else None),
+        open_join=join_opener,
         open_topic=impressions_producer_factory(job),
-        follow_model=partial(
-            _describe_followed_model, host=job, store=None if store is None else store.url
-        ),
+        follow_model=partial(_describe_followed_model, host=job, store=store_url),
     )
 
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.job.plan import JobConfig
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.table.spec import TableSpec
 
 # The approximate memory of a process without rows.
 _EMPTY_PROCESS_BYTES = 300_000_000
@@ -28,61 +29,91 @@ def shared_rows_budget(
     """
     if plan.cluster.resources.shard.memory_bytes:
         return None
+
     spec = plan.shards[0]
     parts = plan.serve.parts
     served = (table for table in spec.tables if table.is_served)
     # The mix of tables is unknown, so assume the one that is largest in a replica.
     ratios = [ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served]
+
     budgets = []
     for memory_bytes, roles in machines:
+        # `copies` is the size of all rows on this machine, in units of one shard's rows.
         in_replicas = roles.count("replica") * max(ratios, default=0) * shards / parts
-        if (copies := roles.count("shard") + in_replicas) and [*roles] != ["shard"]:
-            left = max(memory_bytes - _EMPTY_PROCESS_BYTES * (len(roles) - 1), memory_bytes // 4)
-            peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
-            budgets.append(math.ceil(row_memory_budget(left, peak) / copies))
+        copies = roles.count("shard") + in_replicas
+        is_lone_shard = list(roles) == ["shard"]
+        if not copies or is_lone_shard:
+            continue
+
+        other_processes_bytes = _EMPTY_PROCESS_BYTES * (len(roles) - 1)
+        free_bytes = max(memory_bytes - other_processes_bytes, memory_bytes // 4)
+        peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
+        budgets.append(math.ceil(row_memory_budget(free_bytes, peak) / copies))
     return min(budgets, default=None)
 
 
 def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, int]) -> None:
     """Raise JobFileError unless replicas hold the `stored` rows by table, and the model at its limits."""
-    cluster, needs = plan.cluster, plan.cluster.resources
+    cluster = plan.cluster
+    needs = cluster.resources
     if not needs.replica.memory_bytes or cluster.replicas == 0:
         return
+
     spec = plan.shards[0]
     served = [
         (table, ServingTable(table, spec.seed).row_bytes)
         for table in spec.tables
         if table.is_served
     ]
-    embeddings = [(table, row_size) for table, row_size in served if not table.is_state_table]
-    most = len(plan.shards) * sum(
-        (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
-    )
-    if limit := spec.memory_bytes or row_memory_budget(needs.shard.memory_bytes or 0):
-        # The mix of tables is unknown, so assume the one that is smallest in a replica.
-        most = min(
-            most,
-            *(cluster.shards * limit * row_size / row_bytes(table) for table, row_size in served),
-        )
-    now = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
-    model = max(now, most if most < math.inf else 0)
+    stored_bytes = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
+    model_bytes = max(stored_bytes, _largest_served_bytes(plan, served))
 
     def budget_bytes(parts: int) -> int:
         return row_memory_budget(
             needs.replica.memory_bytes or 0, _reload_peak_factor(parts, cluster.shards)
         )
 
-    if model > budget_bytes(parts := plan.serve.parts) * parts:
-        enough = math.ceil(model / budget_bytes(cluster.shards))
+    parts = plan.serve.parts
+    if model_bytes > budget_bytes(parts) * parts:
+        # Suggest the fewest parts that fit. From one part per shard on, a replica's budget is constant.
+        enough = math.ceil(model_bytes / budget_bytes(cluster.shards))
         enough = next(
-            (n for n in range(parts, cluster.shards) if model <= budget_bytes(n) * n), enough
+            (
+                count
+                for count in range(parts, cluster.shards)
+                if model_bytes <= budget_bytes(count) * count
+            ),
+            enough,
         )
         job.reject(
             ("cluster", "resources", "replica", "memory"),
             f"a replica has room for {format_bytes(budget_bytes(parts))} of rows, but the served model "
-            f"{'has' if model == now else 'can grow to'} {format_bytes(model)}; raise this memory, set serve.parts "
+            f"{'has' if model_bytes == stored_bytes else 'can grow to'} {format_bytes(model_bytes)}; raise this memory, set serve.parts "
             f"to {enough}, or shrink the model with served_as or train.memory",
         )
+
+
+def _largest_served_bytes(plan: JobConfig, served: Sequence[tuple[TableSpec, float]]) -> float:
+    """Return the bytes that the served model can grow to, or 0 if nothing limits it.
+
+    served: Each served table, with the size of its rows in a replica.
+    """
+    embeddings = [(table, row_size) for table, row_size in served if not table.is_state_table]
+    most = len(plan.shards) * sum(
+        (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
+    )
+
+    cluster = plan.cluster
+    limit = plan.shards[0].memory_bytes or row_memory_budget(
+        cluster.resources.shard.memory_bytes or 0
+    )
+    if limit:
+        # The mix of tables is unknown, so assume the one that is smallest in a replica.
+        most = min(
+            most,
+            *(cluster.shards * limit * row_size / row_bytes(table) for table, row_size in served),
+        )
+    return most if most < math.inf else 0
 
 
 def _reload_peak_factor(parts: int, shards: int) -> float:

@@ -80,7 +80,8 @@ def adapt_spec_to_stream(
         "followed source": is_live,
         "batch updates": spec.mode and spec.mode.updates.value == "per batch",
     }
-    warnings = (*spec.warnings, *setting_warnings(job.document, *filter(uses.get, uses)))
+    active_uses = [use for use, applies in uses.items() if applies]
+    warnings = (*spec.warnings, *setting_warnings(job.document, *active_uses))
     return replace(spec, warnings=warnings, train=with_delay(spec.train, is_live=is_live))
 
 
@@ -115,6 +116,7 @@ class JobSpecBuilder:
             from trilith.job.opening.stages import check_stages
 
             check_stages(job)
+
         return cls(
             # The environment may hold secrets, and the model needs none.
             replace(job, environment={}),
@@ -138,28 +140,32 @@ class JobSpecBuilder:
         return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
+        """Return the spec that matches the stored model `learned`, or a new model's spec. Raises JobFileError."""
         job = self.job
         bases = self.bases
         task = task_of(job)
-        own = None if learned is None else learned.description
+        trained = None if learned is None else learned.description
         base = None if bases is None else bases.snapshots()[0].manifest.description
-        given = RecipeInputs(
+        inputs = RecipeInputs(
             job,
             data=sample,
-            stored=None if own is None else stored_recipe(own, job),
+            stored=None if trained is None else stored_recipe(trained, job),
             base=None if base is None else stored_recipe(base, job),
             is_loaded=learned is not None and learned.is_loaded,
             is_new=learned is None or learned.is_other,
-            stored_features=None if own is None else own.features,
+            stored_features=None if trained is None else trained.features,
         )
-        stored = described.features if (described := own or base) else None
+
+        earlier = trained or base
+        stored = earlier.features if earlier else None
         slots = assign_slots(job.settings.features, stored)
         features = build_feature_spec(job, slots, learned, stored)
         with job.located_at("label"):
             label = task.target()
-        recipe, features = resolve_recipe(given, features)
+        recipe, features = resolve_recipe(inputs, features)
         features = with_enrichers(job, features)
         defaults = Defaults(job, learned, recipe)
+
         if bases is not None:
             with job.located_at("base"):
                 bases = replace(bases, features=describe_features(features))
@@ -168,6 +174,7 @@ class JobSpecBuilder:
             BASE: bases,
             SCALING: resolve_calibration(job, features),
         }
+
         with job.located_at("model"):
             layout = with_item_attributes(features, recipe)
             make_model = defaults.model_factory(layout, features.statistics, stages)
@@ -175,17 +182,20 @@ class JobSpecBuilder:
             metrics = self.train.metrics
             if not task.plans_pushes:  # a feed's click model calibrates the logits of its scorer
                 metrics = with_objectives(metrics, model)
+
         if recipe.is_grouped or not has_traits(job.document, IS_ORDERED):
             metrics = replace(metrics, unordered="all")
         elif recipe.has_grouped_ties:
             metrics = replace(metrics, unordered="ties")
+
         weight = job.settings.weight
         checks = column_checks(job)
-        wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
-        wanted += [] if weight is None else [weight.column]
-        wanted += [*checks, *features.averaged_columns]
+        columns = [*features.columns, *label.columns, *self.train.metrics.columns]
+        if weight is not None:
+            columns.append(weight.column)
+        columns += [*checks, *features.averaged_columns]
         features = with_item_sampling(job, features, model)
-        explode = resolve_explode(job, wanted, features)
+        explode = resolve_explode(job, columns, features)
         examples = ExampleSpec(
             features,
             label,
@@ -201,9 +211,10 @@ class JobSpecBuilder:
             encodings={} if job.settings.join else recipe.labels.value or {},
             availability=resolve_availability(job, features),
         )
+
         make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
         shards = make_shards(self.shards, model)
-        mode = decide_training_mode(given, recipe, features, model, shards, is_local=self.is_local)
+        mode = decide_training_mode(inputs, recipe, features, model, shards, is_local=self.is_local)
         core = find_module_core(model)
         return ModelSpec(
             name=job.name,

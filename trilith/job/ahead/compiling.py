@@ -19,12 +19,14 @@ _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 def precompile_kernels(plan: JobConfig | None) -> None:
     """Compile the numba kernels for one job, or for any job if None, on all cores."""
     kernels = all_kernels()
+    names = [name for name in kernels if not name.startswith(_BY_PLAN)]
+    if plan is None:
+        slowest = [name for name in kernels if name.startswith(_BY_PLAN)]
+        names = slowest + names
+
     tasks = [] if plan is None else warm_up_tasks(plan, "everything")
-    slowest = [name for name in kernels if name.startswith(_BY_PLAN) and plan is None]
-    others = [name for name in kernels if not name.startswith(_BY_PLAN)]
-    run_with_parallel_jit(
-        [*tasks, *(partial(_compile_signatures, name, kernels[name]) for name in slowest + others)]
-    )
+    tasks += [partial(_compile_signatures, name, kernels[name]) for name in names]
+    run_with_parallel_jit(tasks)
 
 
 def _compile_signatures(name: str, kernel: Any) -> None:

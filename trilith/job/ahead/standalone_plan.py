@@ -63,26 +63,29 @@ def _validate_job(document: Document, environment: _PlaceholderEnvironment) -> L
     try:
         return validate_job(document, environment)
     except JobFileError as error:
-        wrong = {problem.key for problem in error.problems}
+        invalid_keys = {problem.key for problem in error.problems}
         unset = [
-            path for path in _with_placeholder(document.root) if document.format_path(path) in wrong
+            path
+            for path in _with_placeholder(document.root)
+            if document.format_path(path) in invalid_keys
         ]
         if not unset:
             raise
-    less = document
+
+    reduced = document
     for path in unset:
-        less = _remove_key(less, path)
+        reduced = _remove_key(reduced, path)
     try:
-        return validate_job(less, environment)
+        return validate_job(reduced, environment)
     except JobFileError as error:
         needed = {document.format_path(path) for path in unset}
-        reported = (
+        message = (
             "this key is required, but its environment variable is not set; set the variable, or omit "
             "the job file to compile all kernels"
         )
         raise JobFileError(
             [
-                replace(problem, message=reported) if problem.key in needed else problem
+                replace(problem, message=message) if problem.key in needed else problem
                 for problem in error.problems
             ]
         ) from error

@@ -52,18 +52,21 @@ def open_base_models(
     source = source or read_base_model_source(job)
     if section is None or source is None:
         return None
-    other = parse_job(
+
+    base_job = parse_job(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
-    if other.settings.base is not None:
-        job.reject(("base", "job"), f"base job {other.name} must not have a base itself")
-    spec = build_spec(other)
-    store = resolve_store_section(other, source.store)
-    if spec.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
+    if base_job.settings.base is not None:
+        job.reject(("base", "job"), f"base job {base_job.name} must not have a base itself")
+
+    spec = build_spec(base_job)
+    store = resolve_store_section(base_job, source.store)
+    if spec.examples.label.loss.name != Defaults(job).loss.name or base_job.settings.labels:
         job.reject(
             ("base", "job"),
-            f"job {other.name} predicts something else: both jobs need a single label with the same loss",
+            f"job {base_job.name} predicts something else: both jobs need a single label with the same loss",
         )
+
     from trilith.job.opening.base_models import StoredBases
 
     with job.located_at("base"):

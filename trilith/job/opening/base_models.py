@@ -83,18 +83,18 @@ class StoredBases:
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
         damaged: list[str] = []
-        found = [
+        snapshots = [
             snapshot
             for snapshot in CheckpointCatalog(open_location(self.url)).snapshots(damaged.append)
             if snapshot.name != LAST_GOOD and not snapshot.name.startswith((HELD_BY, BEFORE_CHANGE))
         ]
-        if not found:
+        if not snapshots:
             raise NoCheckpointError(
                 f"store {redact_url(self.url)} has no snapshot to use as a base model; train job "
                 f"{self.spec.name}, then run: ps-admin snapshot create -t {redact_url(self.url)}"
             )
 
-        found.sort(key=lambda snapshot: snapshot.created_us, reverse=True)
+        snapshots.sort(key=lambda snapshot: snapshot.created_us, reverse=True)
         for name in sorted(set(damaged) - self._newest.rejected):
             self._newest.rejected.add(name)
             logger.warning(
@@ -103,11 +103,11 @@ class StoredBases:
                 "from a backup, or delete that snapshot and create a new one",
                 name,
                 redact_url(self.url),
-                found[0].name,
-                found[0].manifest.at.epoch,
-                format_timestamp(found[0].manifest.created_us),
+                snapshots[0].name,
+                snapshots[0].manifest.at.epoch,
+                format_timestamp(snapshots[0].manifest.created_us),
             )
-        return found
+        return snapshots
 
     def check(self) -> None:
         """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
@@ -130,33 +130,36 @@ class StoredBases:
         held = _HELD.get((self.url, number)) if number else self._newest.base
         if held is not None:
             return held
+
         with _READING:
-            snapshots = self.snapshots()
-            chosen = next(
-                (snapshot for snapshot in snapshots if snapshot.created_us == number), None
-            )
-            if chosen is None:
-                fitting = (
-                    snapshot for snapshot in snapshots if not self._incompatibility_reason(snapshot)
-                )
-                chosen = next(fitting, None)
-                if chosen is None or chosen.created_us < number:
-                    raise NoCheckpointError(
-                        f"the base model is no longer in store {redact_url(self.url)}, and no newer "
-                        f"snapshot is compatible; train job {self.spec.name} again and create a snapshot"
-                    )
-                if number:
-                    logger.warning(
-                        "the base model is no longer in store %s; using snapshot %s instead",
-                        redact_url(self.url),
-                        chosen.name,
-                    )
-            found = self._load_snapshot(chosen)
+            base = self._load_snapshot(self._choose_snapshot(number))
             if number:
-                _HELD[self.url, number] = found
+                _HELD[self.url, number] = base
             else:
-                self._newest.base = found
-            return found
+                self._newest.base = base
+            return base
+
+    def _choose_snapshot(self, number: int) -> Snapshot:
+        """Return the snapshot with this number, or else the newest compatible one. The number 0 means any."""
+        snapshots = self.snapshots()
+        for snapshot in snapshots:
+            if snapshot.created_us == number:
+                return snapshot
+
+        fitting = (snapshot for snapshot in snapshots if not self._incompatibility_reason(snapshot))
+        chosen = next(fitting, None)
+        if chosen is None or chosen.created_us < number:
+            raise NoCheckpointError(
+                f"the base model is no longer in store {redact_url(self.url)}, and no newer "
+                f"snapshot is compatible; train job {self.spec.name} again and create a snapshot"
+            )
+        if number:
+            logger.warning(
+                "the base model is no longer in store %s; using snapshot %s instead",
+                redact_url(self.url),
+                chosen.name,
+            )
+        return chosen
 
     def refresh(self) -> None:
         """Load the newest compatible snapshot, unless it is loaded already. Raises StoreError."""
@@ -164,8 +167,9 @@ class StoredBases:
         for snapshot in self.snapshots():
             if newest.base is not None and snapshot.created_us <= newest.base.number:
                 return
-            invalid_record = self._incompatibility_reason(snapshot)
-            if not invalid_record:
+
+            reason = self._incompatibility_reason(snapshot)
+            if not reason:
                 newest.base = self._load_snapshot(snapshot)
                 logger.info(
                     "using snapshot %s as the base model from the next event on", snapshot.name
@@ -174,7 +178,7 @@ class StoredBases:
             if snapshot.name not in newest.rejected:
                 newest.rejected.add(snapshot.name)
                 logger.warning(
-                    "snapshot %s cannot be this job's base model: %s", snapshot.name, invalid_record
+                    "snapshot %s cannot be this job's base model: %s", snapshot.name, reason
                 )
 
     def _try_poll(self) -> None:
@@ -201,24 +205,29 @@ class StoredBases:
         manifest = snapshot.manifest
         if not manifest.has_trained_model:
             return f"it was created before job {self.spec.name} had trained"
+
         stored = manifest.description.features
-        own = self.features
-        if own is None:
+        job_features = self.features
+        if job_features is None:
             return ""
         if stored is None:
             return "it was written by a release that did not store feature definitions"
+
         # The two jobs may keep a feature in different tables.
-        read = tuple(replace(feature, table="") for feature in stored if feature.in_use)
-        names = {feature.name for feature in read}
+        base_features = tuple(replace(feature, table="") for feature in stored if feature.in_use)
+        names = {feature.name for feature in base_features}
         features = tuple(
             replace(feature, table="")
-            for feature in own
+            for feature in job_features
             if feature.name in names and feature.in_use
         )
+
         missing = names - {feature.name for feature in features}
-        if any(feature.kind == PairCount.kind and feature.name in missing for feature in read):
+        if any(
+            feature.kind == PairCount.kind and feature.name in missing for feature in base_features
+        ):
             return "it uses pair counts; copy its `pairs` and its features to this job"
         if missing:
             return f"it uses the features {', '.join(sorted(missing))}; add them to this job"
-        changed = feature_differences(read, features)
+        changed = feature_differences(base_features, features)
         return "; ".join(f"feature {name}: {how}" for name, how in changed.items())

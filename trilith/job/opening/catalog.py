@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import RecordsError
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.source import Source
     from trilith.job.schema.document import KeyPath
+    from trilith.job.schema.event_source import FilesSource
     from trilith.job.schema.job_file import LoadedJob
 
 
@@ -41,27 +42,31 @@ def open_catalog(
     spec = build_feature_spec(job, assign_slots(job.settings.features, None))
     if spec.recommended is None:
         job.reject(("serve",), "the job recommends no items; set serve.recommend")
+
     item = next(feature.columns[0] for feature in spec.features if feature.name == spec.recommended)
     stages = job.settings.stages
     keys = (stages.catalog_rows if stages else None) or CatalogRowsSection()
+    # A history that is a catalog has one row per item, unless the job describes its rows.
+    is_plain_list = stages is not None and stages.catalog and stages.catalog_rows is None
     availability = resolve_availability(job, spec)
     rows = ItemRows(
         item,
         [feature for feature in spec.features if feature.attribute_of],
         availability,
         spec.missing,
-        has_variants=not (stages and stages.catalog and stages.catalog_rows is None),
+        has_variants=not is_plain_list,
         id=keys.id or item,
         export=_resolve_export(keys, availability.feature.columns if availability else (), job),
         published=keys.published,
         keep_variants=keys.keep_variants,
     )
-    others = attribute_columns(job)
+
+    attributes = attribute_columns(job)
     if keys.export or keys.hidden or keys.sold_out:
-        others.discard(LISTED)
-    also = sorted(others.union(keys.published, rows.export.column_names()) - {rows.id})
-    listed = job.with_source(section, key)
-    return open_source(listed, [rows.id], also=also, events_at=events_at), rows
+        attributes.discard(LISTED)
+    also = sorted(attributes.union(keys.published, rows.export.column_names()) - {rows.id})
+    catalog_job = job.with_source(section, key)
+    return open_source(catalog_job, [rows.id], also=also, events_at=events_at), rows
 
 
 def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJob) -> ShopExport:
@@ -76,8 +81,12 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
     if (keys.hidden or keys.sold_out) and not stock:
         job.reject(place, "no attribute can withdraw these rows; set serve.recommend.available")
 
-    def rules(values: Mapping[str, Sequence[str]] | None) -> list[dict[str, str]]:
-        return [{name: re.escape(value)} for name, own in (values or {}).items() for value in own]
+    def rules(values_by_column: Mapping[str, Sequence[str]] | None) -> list[dict[str, str]]:
+        return [
+            {column: re.escape(value)}
+            for column, values in (values_by_column or {}).items()
+            for value in values
+        ]
 
     if not find_name(export.stock, stock):
         export = replace(export, backorders=(), shared_stock=())
@@ -92,14 +101,22 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
     )
 
 
+def _catalog_section(job: LoadedJob) -> SourceSection | None:
+    stages = job.settings.stages
+    if stages is None:
+        return None
+    return stages.history if stages.catalog else stages.items
+
+
 def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
     """Read a job's catalog, and return its row and item counts and the name of the shop system that exported it.
 
     Returns None if the job has no catalog. Raises the same errors as open_source().
     """
-    stages = job.settings.stages
-    if stages is None or (section := stages.history if stages.catalog else stages.items) is None:
+    section = _catalog_section(job)
+    if section is None:
         return None
+
     source, rows = open_catalog(job, section)
     for name in source.partitions():
         if batches := [chunk.columns for chunk in source.read(name, 0)]:
@@ -117,11 +134,13 @@ def read_catalog(job: LoadedJob, path: Path, *, may_skip: bool = True) -> Iterat
     """
     source, rows = open_catalog(job, _export_section(job, path))
     chunks = [chunk for name in source.partitions() for chunk in source.read(name, 0)]
+
     if rejected := [record for chunk in chunks for record in chunk.rejected]:
         problem = f"{len(rejected):,} rows of {path} cannot be read: {rejected[0].reason}"
         if not may_skip:
             raise RecordsError(f"{problem}; correct them, or give --keep-missing to skip them")
         rows.warn(problem)
+
     if chunks:
         items = rows.merge(concat_batches([chunk.columns for chunk in chunks]))[0]
         attributes = attribute_columns(job).intersection(items.schema.names) - {rows.item}
@@ -135,18 +154,17 @@ def _export_section(job: LoadedJob, path: Path) -> Any:
 
     If the file has the same format as the catalog in `stages`, reuse that catalog's settings. Otherwise use defaults.
     """
-    stages = job.settings.stages
     file = DataFileFinder(str(path))()[0]
-    own: Any = stages and (stages.history if stages.catalog else stages.items)
     kind = detect_format(file) or ("jsonl" if ".json" in file.suffixes else None)
+
+    catalog = _catalog_section(job)
+    if catalog is not None and catalog.format in FORMATS:
+        # A .csv file also matches a TSV catalog, because tab-separated files are often named .csv.
+        is_tab_separated = kind == "csv" and catalog.format == "tsv"
+        if kind in (None, catalog.format) or is_tab_separated:
+            return cast("FilesSource", catalog).model_copy(update={"path": str(path.absolute())})
+
     keys: dict[str, Any] = {"format": kind or "csv"}
     if keys["format"] in ("csv", "tsv"):
         keys["newlines_in_values"] = True
-    # A .csv file also matches a TSV catalog, because tab-separated files are often named .csv.
-    if (
-        own
-        and own.format in FORMATS
-        and (kind in (None, own.format) or (kind, own.format) == ("csv", "tsv"))
-    ):
-        return own.model_copy(update={"path": str(path.absolute())})
     return source_section(**keys, path=str(path.absolute()))

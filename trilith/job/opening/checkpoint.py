@@ -1,4 +1,4 @@
-"""The way from a checkpoint store to a model's spec and weights.
+"""Read a model's spec and weights from a checkpoint store.
 
 Reading writes nothing and takes no lease, so it is safe while the job runs.
 """
@@ -91,8 +91,8 @@ class Checkpoint:
         specs = self.spec.shards
         count = len(self.manifest.shards)
         specs = specs if len(specs) == count else redistribute_shards(specs, count)
-        if found := find_incompatibilities(self.manifest.description, describe_model(specs)):
-            raise IncompatibleModelError(self.location.url, found)
+        if problems := find_incompatibilities(self.manifest.description, describe_model(specs)):
+            raise IncompatibleModelError(self.location.url, problems)
         return specs
 
     def predictor(self, clock: Clock) -> Predictor:
@@ -123,6 +123,7 @@ class Checkpoint:
         specs = self.shard_specs()
         damaged: set[str] = set()
         replica.forget(self.spec.examples.features, read_deletions(location))
+
         while True:
             try:
                 replica.reshard(
@@ -160,11 +161,13 @@ def open_checkpoint(
     if url is None:
         raise NoStoreError("reading a model")
     location = open_location(url)
+
     if is_served and version is None:
         held = _read_held_models(location, notify)
         if held is not None and held.is_paused and held.checkpoint is not None:
             version = str(held.checkpoint.epoch)
             notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
+
     if version is None and is_publishing_paused(location):
         version = LAST_GOOD
         notify(
@@ -194,10 +197,12 @@ def _read_weights(
             yield check_weights_finite(
                 spec, adapt_block(replace(piece, dense={}), spec, reset_filter, None)
             )
+
+        # The dense variables come last, from the final piece.
         head = check_weights_finite(spec, adapt_block(piece, spec, reset_filter, resliced))
-        begun = DenseStore(
+        initial = DenseStore(
             [variable for variable in spec.dense if variable.key not in head.dense], spec.seed
         )
-        yield replace(head, dense={**head.dense, **begun.export()})
+        yield replace(head, dense={**head.dense, **initial.export()})
 
     return list(map(read_pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))

@@ -37,14 +37,20 @@ def resolve_events_section(job: LoadedJob) -> EventsServiceSection | None:
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
-    limited = [token.feedback_only for token in section.tokens]
-    at = ("events", "tokens")
-    if limited and all(limited):
-        job.reject(at, "the job itself needs a token without feedback_only; add a secret one")
-    if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:
-        job.reject(at, "the job takes no feedback; add join, or remove feedback_only")
+
+    are_feedback_only = [token.feedback_only for token in section.tokens]
+    path = ("events", "tokens")
+    if are_feedback_only and all(are_feedback_only):
+        job.reject(path, "the job itself needs a token without feedback_only; add a secret one")
+    if (
+        any(are_feedback_only)
+        and job.settings.join is None
+        and job.settings.serve.impressions is None
+    ):
+        job.reject(path, "the job takes no feedback; add join, or remove feedback_only")
     if section.sync_every_s == 0:
         job.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
+
     folder = job.document.resolve_path(str(section.folder))
     rules = resolve_stream_rules(job)
     access = resolve_tls_and_tokens(job, "events", section)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from trilith.ingest.events_service.stream_rules import (
     FieldRules,
@@ -43,6 +43,7 @@ def check_feedback_path(job: LoadedJob) -> None:
     others = () if events is None else events.other_streams
     if join is not None and impressions is not None and impressions.stream not in others:
         _check_impressions_are_joined(job, join, impressions.stream)
+
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
     if join is None or events is None or join.examples in others:
         return
@@ -55,12 +56,13 @@ def check_feedback_path(job: LoadedJob) -> None:
             f"trained on; set source: {{format: {wanted}}}, or, if another program reads them, add "
             f"{join.examples} to events.other_streams",
         )
-    made = {
+
+    joined_columns = {
         *join.labels,
         *(f"{name}_delay_us" for name, label in join.labels.items() if label.delay),
     }
     labels = _label_columns(job)
-    if impressions is not None and labels and made.isdisjoint(labels):
+    if impressions is not None and labels and joined_columns.isdisjoint(labels):
         job.reject(
             ("label" if settings.labels is None else "labels",),
             f"found {', '.join(labels)}, but the joined examples have only the labels {', '.join(join.labels)}; use "
@@ -71,14 +73,13 @@ def check_feedback_path(job: LoadedJob) -> None:
 def missing_join_reason(job: LoadedJob) -> str | None:
     """Return an error message if no joiner reads the job's logged impressions, or else None."""
     settings = job.settings
-    impressions = job.settings.serve.impressions
-    others = () if settings.events is None else settings.events.other_streams
-    if (
-        impressions is None
-        or settings.join is not None
-        or {impressions.stream, _ACTIONS} & {*others}
-    ):
+    impressions = settings.serve.impressions
+    if impressions is None or settings.join is not None:
         return None
+
+    others = () if settings.events is None else settings.events.other_streams
+    if impressions.stream in others or _ACTIONS in others:
+        return None  # another program reads them
     return (
         "the job has serve.impressions but no join, so feedback would never be trained on; add join: {labels: {click: "
         "{window: 10m}}}, and read its stream of examples as the source"
@@ -107,7 +108,8 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
     join = job.settings.join
     source_rules = None
     join_rules = None
-    misplaced = {}
+    misplaced = {}  # maps each stream that the job reads from elsewhere to the error for its records
+
     source = _source_folder(job)
     if source is not None and _is_events_folder(job, source.parent):
         source_rules = _source_rules(job, source.name)
@@ -115,6 +117,7 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
         misplaced[source.name] = (
             f"the job reads {source.name!r} from source.path, which is not in events.path; correct one of the two"
         )
+
     if join is not None and join.kafka is None and _is_events_folder(job, streams_folder(job)):
         join_rules = _join_rules(job, join)
     elif join is not None:
@@ -124,16 +127,19 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
                 if join.kafka is None
                 else f"the joiner reads {name!r} from Kafka (join.kafka); produce these records to that topic"
             )
+
     others = frozenset(() if events is None else events.other_streams)
     unjoined = None
     impressions = job.settings.serve.impressions
     if impressions is not None and join is None:
         # The job's own replicas write this stream.
         others |= {impressions.stream}
-        if (reason := missing_join_reason(job)) is None:
+        reason = missing_join_reason(job)
+        if reason is None:
             others |= {_ACTIONS}
         else:
             unjoined = UnjoinedStream(_ACTIONS, reason, JOINER_STATE)
+
     updates = (
         catalog_update_rule(job, _label_columns(job)) if join is None else join_bypass_rule(job)
     )
@@ -147,23 +153,28 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
 
 
 def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldRules:
+    """Return the rules that know which fields of a stream the job reads, in addition to `columns`."""
     settings = job.settings
     task = task_of(job)
     item = task.item
     events = task.events
+
     names = {*columns, TIME, settings.slate_column, deduplication_column(settings.source)}
-    names.update(
-        settings.train.metrics.group_by,
-        () if events is None else (events.event,),
-        (label.known_at for label in settings.label_sections),
-        (REQUEST, POSITION) if task.selection else (),
-        () if settings.guard is None else settings.guard.columns,
-        () if settings.events is None else settings.events.other_fields,
-    )
+    names.update(settings.train.metrics.group_by)
+    names.update(label.known_at for label in settings.label_sections)
+    if events is not None:
+        names.add(events.event)
+    if task.selection:
+        names.update((REQUEST, POSITION))
+    if settings.guard is not None:
+        names.update(settings.guard.columns)
+    if settings.events is not None:
+        names.update(settings.events.other_fields)
     if settings.statistics is not None and settings.statistics != "auto":
         names.update(settings.statistics.mean)
     # A member such as "user.id" arrives in the field "user".
     known = frozenset(part for name in names if name for part in (name, name.partition(".")[0]))
+
     features = (section.to_feature() for section in settings.features)
     attributes = frozenset(
         name
@@ -181,6 +192,7 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
     features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*used_columns(job), *features}
+
     if explode is None:
         omissible = task_of(job).omissible_columns()
         labels = () if settings.drawn_negatives else _label_columns(job)
@@ -188,9 +200,10 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
     else:
         required = (next(iter(explode.lists.values())),)
         # The keys of explode.columns name columns of the examples, not of the records.
-        features = features - explode.lists.keys() | {*explode.lists.values()}
-        columns = columns - explode.lists.keys() | features
+        features = (features - explode.lists.keys()) | {*explode.lists.values()}
+        columns = (columns - explode.lists.keys()) | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
+
     time = resolve_timestamps(job)
     read = frozenset(columns if time is None else {*columns, time.column})
     return SourceRules(
@@ -201,6 +214,10 @@ def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
     events = job.settings.events
     impressions = impression_settings(job)
+    item_key: Literal["position", "id"] | None = None
+    if impressions is not None:
+        item_key = "position" if impressions.item is None else "id"
+
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
         join.impressions,
@@ -208,7 +225,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         join.examples,
         actions,
         frozenset(() if events is None else events.other_actions) - actions,
-        None if impressions is None else "position" if impressions.item is None else "id",
+        item_key,
         int(join.max_ahead * 1_000_000),
         task_of(job).outside_events,
     )
@@ -237,9 +254,10 @@ def _source_folder(job: LoadedJob) -> Path | None:
 
 def _is_events_folder(job: LoadedJob, folder: Path) -> bool:
     events = job.settings.events
-    return events is not None and _real_path(
-        job.document.resolve_path(str(events.folder))
-    ) == _real_path(folder)
+    if events is None:
+        return False
+    events_folder = job.document.resolve_path(str(events.folder))
+    return _real_path(events_folder) == _real_path(folder)
 
 
 def _real_path(path: Path) -> Path:

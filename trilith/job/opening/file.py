@@ -135,14 +135,15 @@ class JobDataFile:
 
     def _source_section(self, job: LoadedJob, kind: str | None) -> Any:
         """Return the job's source section, or a default section if the file has another format."""
-        own = job.settings.source
-        reported = kind or detect_format(self.file)
+        section = job.settings.source
+        file_format = kind or detect_format(self.file)
+        if file_format is None:
+            if isinstance(section, ClickStreamSpec | WideStreamSpec):
+                raise _unknown_format_error(self.file)
+            return section
+
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
-        is_own = reported == own.format or (
-            kind is None and reported in {*_TEXT, "libsvm", "libffm"} and own.format in _TEXT
-        )
-        if is_own or (reported is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
-            return own
-        if reported is None:
-            raise _unknown_format_error(self.file)
-        return source_section(format=reported, path=self._path)
+        seems_delimited = kind is None and file_format in {*_TEXT, "libsvm", "libffm"}
+        if file_format == section.format or (seems_delimited and section.format in _TEXT):
+            return section
+        return source_section(format=file_format, path=self._path)

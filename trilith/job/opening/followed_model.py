@@ -56,15 +56,10 @@ def describe_followed_model(
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
     store = resolve_store_section(job, source.store)
-    own = job.settings.serve.recommend
-    if host is not None and own is not None and own.available is not None:
-        served = host.settings.serve.recommend or replace(own, available=None)
-        if own.available != served.available or own.unavailable not in (None, served.unavailable):
-            logger.warning(
-                "%s has its own availability rule, whose values apply only once it has trained on them; "
-                "to apply them at once, copy serve.recommend.available and unavailable to the serving job",
-                job.name,
-            )
+    recommend = job.settings.serve.recommend
+    if host is not None:
+        _warn_of_other_availability(job, host)
+
     if host is not None and store is not None and store.url == host_store:
         # The challenger is the host's own model with different label weights. Compare the two job files only when the
         # challenger is first added. Otherwise a later edit of the host's file could get the challenger rejected.
@@ -73,8 +68,18 @@ def describe_followed_model(
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
         value = resolve_value(replace(job, settings=settings))
         spec = build_spec(host)
-        model = replace(spec.examples.features, value=value), spec.make_model, spec.shards
-        return FollowedModel(job.name, store.url, *model, source.added, True, own)
+        features = replace(spec.examples.features, value=value)
+        return FollowedModel(
+            job.name,
+            store.url,
+            features,
+            spec.make_model,
+            spec.shards,
+            source.added,
+            True,
+            recommend,
+        )
+
     require_compatible(job.document, "challenger", SpecError)
     _check_imports_allowed(
         job, () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
@@ -82,12 +87,8 @@ def describe_followed_model(
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
     spec = build_spec(job, base)
-    for name in job.settings.model.dependencies:
-        if other := conflicting_source_path(name, job.document.folder):
-            raise SpecError(
-                f"module {name} of {job.name} differs from {other}, which the servers have already "
-                "loaded; give the changed module another name"
-            )
+    _check_modules_are_loaded(job)
+
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
     url = store.url
@@ -98,6 +99,7 @@ def describe_followed_model(
             f"store {redact_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
+
     checkpoint = Checkpoint.of(spec, location, manifest, logger.warning)
     spec = checkpoint.spec
     specs = spec.shard_specs(len(manifest.shards))
@@ -108,15 +110,9 @@ def describe_followed_model(
             [f"{job.name} has changed since checkpoint {manifest.at.epoch}"],
             f"run trilith train {source.file} first, which converts the stored weights",
         )
+
     if host is not None:
-        task = task_of(host)
-        recommend = host.settings.serve.recommend
-        if recommend is not None and spec.examples.features.recommended is not None:
-            # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
-            availability_filters(recommend, spec.examples.features)
-        uses = {"host with Predict": "Predict" in task.calls, "host with Recommend": task.item}
-        for warning in setting_warnings(job.document, *filter(uses.get, uses)):
-            logger.warning("%s: %s", job.name, warning)
+        _check_fits_host(job, spec, host)
     return FollowedModel(
         name=job.name,
         store=url,
@@ -125,8 +121,51 @@ def describe_followed_model(
         # Blocks carry the stored model name, which may differ from the job's name.
         specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
-        recommend=own,
+        recommend=recommend,
     )
+
+
+def _warn_of_other_availability(job: LoadedJob, host: LoadedJob) -> None:
+    recommend = job.settings.serve.recommend
+    if recommend is None or recommend.available is None:
+        return
+
+    served = host.settings.serve.recommend or replace(recommend, available=None)
+    has_other_attribute = recommend.available != served.available
+    has_other_values = recommend.unavailable not in (None, served.unavailable)
+    if has_other_attribute or has_other_values:
+        logger.warning(
+            "%s has its own availability rule, whose values apply only once it has trained on them; "
+            "to apply them at once, copy serve.recommend.available and unavailable to the serving job",
+            job.name,
+        )
+
+
+def _check_modules_are_loaded(job: LoadedJob) -> None:
+    """Raise SpecError if the servers have loaded other code under the name of one of the job's modules."""
+    for name in job.settings.model.dependencies:
+        if other := conflicting_source_path(name, job.document.folder):
+            raise SpecError(
+                f"module {name} of {job.name} differs from {other}, which the servers have already "
+                "loaded; give the changed module another name"
+            )
+
+
+def _check_fits_host(job: LoadedJob, spec: ModelSpec, host: LoadedJob) -> None:
+    """Check a challenger against the calls that its host serves, and log the settings that they ignore."""
+    task = task_of(host)
+    served = host.settings.serve.recommend
+    if served is not None and spec.examples.features.recommended is not None:
+        # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
+        availability_filters(served, spec.examples.features)
+
+    uses = []
+    if "Predict" in task.calls:
+        uses.append("host with Predict")
+    if task.item:
+        uses.append("host with Recommend")
+    for warning in setting_warnings(job.document, *uses):
+        logger.warning("%s: %s", job.name, warning)
 
 
 def _check_same_model(job: LoadedJob, host: LoadedJob, store: str) -> None:

@@ -48,6 +48,7 @@ def resolve_join_spec(job: LoadedJob) -> JoinSpec | None:
     section = job.settings.join
     if section is None:
         return None
+
     streams = [section.impressions, section.actions, section.examples]
     if len({*streams}) < len(streams):
         job.reject(("join",), "impressions, actions and examples share a stream; give each its own")
@@ -55,26 +56,28 @@ def resolve_join_spec(job: LoadedJob) -> JoinSpec | None:
         from trilith.job.opening.kafka import check_registry
 
         check_registry(section.kafka, job.document, "join", "kafka")
+
     with job.located_at("join"):
+        labels = [task_of(job).joined_label(label) for label in _label_specs(section)]
         return JoinSpec(
-            tuple(
-                task_of(job).joined_label(
-                    LabelSpec(
-                        name,
-                        name if label.action is None else label.action,
-                        _to_microseconds(label.window),
-                        "occurred" if label.value == "ignored" else label.value,
-                        label.delay,
-                        ignores_value=label.value == "ignored",
-                    )
-                )
-                for name, label in section.labels.items()
-            ),
+            tuple(labels),
             section.policy,
             None if section.first_window is None else _to_microseconds(section.first_window),
             _to_microseconds(section.remember),
             counter_record_columns(job),
             _to_microseconds(section.late_window or 0),
+        )
+
+
+def _label_specs(section: JoinSection) -> Iterator[LabelSpec]:
+    for name, label in section.labels.items():
+        yield LabelSpec(
+            name,
+            name if label.action is None else label.action,
+            _to_microseconds(label.window),
+            "occurred" if label.value == "ignored" else label.value,
+            label.delay,
+            ignores_value=label.value == "ignored",
         )
 
 
@@ -86,8 +89,9 @@ def streams_folder(job: LoadedJob) -> Path:
     """Return the folder of the streams that the job joins or receives events for."""
     events = job.settings.events
     join = job.settings.join
-    path = (None if join is None else join.path) or ("events" if events is None else events.folder)
-    return job.document.resolve_path(str(path))
+    if join is not None and join.path:
+        return job.document.resolve_path(str(join.path))
+    return job.document.resolve_path("events" if events is None else str(events.folder))
 
 
 def is_awaiting_first_events(job: LoadedJob) -> bool:
@@ -121,10 +125,9 @@ class _JoinerPartSettings:
         available: The number of partitions in the Kafka topic, or None for no limit.
         """
         wanted = self.partitions if available is None else min(self.partitions, available)
-        before = 1 if self.saved is None else self.saved.partitions
-        return range(
-            self.number, max(wanted, self.number + (before - 1) * self.parts + 1), self.parts
-        )
+        written_before = 1 if self.saved is None else self.saved.partitions
+        last_written = self.number + (written_before - 1) * self.parts
+        return range(self.number, max(wanted, last_written + 1), self.parts)
 
 
 class _JoinerStreams(NamedTuple):
@@ -169,22 +172,26 @@ def open_join(
             ("join", "joiners"),
             f"the job has {section.joiners} joiner(s), not {parts}; start each with --part K/{section.joiners}",
         )
+
     folder = streams_folder(job)
     consumer = joiner_consumer_name(part, parts)
     state = folder / JOINER_STATE / section.examples
-    others = [path.name for path in state.glob("*")]
-    if any(name not in {joiner_consumer_name(n, parts) for n in range(parts)} for name in others):
+    existing = [path.name for path in state.glob("*")]
+    expected = {joiner_consumer_name(number, parts) for number in range(parts)}
+    if not expected.issuperset(existing):
         raise JoinStoreError(
             f"the joiner state in {state} was written with a different number of parts "
-            f"({', '.join(sorted(others))}); run the same number of joiners and set join.joiners, or join "
+            f"({', '.join(sorted(existing))}); run the same number of joiners and set join.joiners, or join "
             "into a new stream"
         )
+
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
     saved = read_saved_state(state / consumer)
-    own = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
-    opened = _open_log_streams if section.kafka is None else _open_kafka_streams
+    part_settings = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
+    open_streams = _open_log_streams if section.kafka is None else _open_kafka_streams
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
+
     commit_every_s = section.commit_every
     await_s = 0.0
     if commit_every_s is None:
@@ -192,7 +199,8 @@ def open_join(
         # busy server writes. Wait for the next impressions a little longer than gather_s, because a write may be late.
         commit_every_s = max(0.4 * settings.serve.gather_s, _LEAST_COMMIT_S)
         await_s = max(1.2 * settings.serve.gather_s, commit_every_s)
-    with opened(job, section, own) as streams:
+
+    with open_streams(job, section, part_settings) as streams:
         yield JoinPlan(
             spec,
             streams.impressions,
@@ -288,6 +296,7 @@ def _open_kafka_streams(
         counted_us=TIME,
         section="join",
     )
+
     # Each of several joiners reads only its share of the input partitions. The exception is a joiner whose saved state
     # has no partitioner: it dates from a release in which every joiner read all partitions, and must keep doing so.
     is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
@@ -301,10 +310,11 @@ def _open_kafka_streams(
 
     impressions = open_topic_source(section.impressions)
     actions = open_topic_source(section.actions)
+
     examples = KafkaTopic(kafka.servers, section.examples, settings)
     name = joiner_consumer_name(part.number, part.parts)
-    sink = partial(KafkaSink, examples, name, takes_over=False)
-    first = sink(part.number)
+    open_sink = partial(KafkaSink, examples, name, takes_over=False)
+    first = open_sink(part.number)
     if first.topic_partitions < part.partitions:
         shortage = (
             f"topic {section.examples} has {first.topic_partitions} partition(s), so only as many workers train; "
@@ -313,19 +323,21 @@ def _open_kafka_streams(
         if section.partitions is not None:
             raise SinkError(f"{shortage}, or lower join.partitions")
         logger.warning("%s", shortage)
+
     with ThreadPoolExecutor() as threads:
-        sinks = [first, *threads.map(sink, part.output_partitions(first.topic_partitions)[1:])]
+        sinks = [first, *threads.map(open_sink, part.output_partitions(first.topic_partitions)[1:])]
         # A joiner that has written nothing yet must not start on a topic that another joiner writes. If both have
         # already written to the topic, which earlier releases allowed, JoinerClaim below decides which one continues.
-        if not any(own.last_sequence for own in sinks):
-            names = {joiner_consumer_name(n, part.parts) for n in range(part.parts)}
+        if not any(sink.last_sequence for sink in sinks):
+            names = {joiner_consumer_name(number, part.parts) for number in range(part.parts)}
             for other in threads.map(first.newest_producer, range(first.topic_partitions)):
                 if other is not None and other not in names:
                     raise other_joiner_error(section.examples, other)
+
     _check_state_is_current(sinks, part, section.examples)
     has_written = part.saved is not None and part.saved.sequence > 0
-    own = Claim(has_written, part.parts, _folder_identity(part.folder))
-    with JoinerClaim(examples, first.topic_partitions, part.number, own) as claim:
+    own_claim = Claim(has_written, part.parts, _folder_identity(part.folder))
+    with JoinerClaim(examples, first.topic_partitions, part.number, own_claim) as claim:
         # Fence the previous writer only after the claim has succeeded. Use threads, because each sink waits for the
         # broker to end the previous writer's last transaction.
         with ThreadPoolExecutor() as threads:
@@ -334,8 +346,8 @@ def _open_kafka_streams(
 
         def before_append(state: JoinState) -> None:
             claim.confirm()
-            for own in sinks:
-                own.mark = state.mark
+            for sink in sinks:
+                sink.mark = state.mark
 
         partitioner = kafka.partitioner if is_shared else None
         yield _JoinerStreams(impressions, actions, sinks, partitioner, before_append)

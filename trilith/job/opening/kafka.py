@@ -73,65 +73,74 @@ def resolve_registry(
 ) -> Registry | None:
     """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
     check_registry(section, document, *place)
-    own = section.registry
+    registry = section.registry
     place = (*place, "registry")
-    if own is None:
+    if registry is None:
         return None
+
     # By default the client would use its own CA bundle instead of the system's.
     machine = ssl.get_default_verify_paths()
     authorities = machine.cafile or machine.capath
     settings = {"ssl.ca.location": authorities} if authorities else {}
-    settings |= _tls_files(own.tls, document, place)
-    if own.username is not None:
-        settings["basic.auth.user.info"] = f"{own.username}:{own.password}"
-    if own.token is not None:
+    settings |= _tls_files(registry.tls, document, place)
+    if registry.username is not None:
+        settings["basic.auth.user.info"] = f"{registry.username}:{registry.password}"
+    if registry.token is not None:
         settings |= {
             "bearer.auth.credentials.source": "STATIC_TOKEN",
-            "bearer.auth.token": own.token.strip(),
+            "bearer.auth.token": registry.token.strip(),
             # The client requires both settings, although only Confluent Cloud uses them.
             "bearer.auth.logical.cluster": "",
             "bearer.auth.identity.pool.id": "",
         }
-    return Registry(own.url, settings | (own.settings or {}), ".".join(place), own.max_record_bytes)
+    return Registry(
+        registry.url,
+        settings | (registry.settings or {}),
+        ".".join(place),
+        registry.max_record_bytes,
+    )
 
 
 def check_registry(
     section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> None:
     """Raise JobFileError if the payload and registry settings at key path `place` are inconsistent."""
-    own = section.registry
-    at = (*place, "registry")
+    registry = section.registry
+    path = (*place, "registry")
     has_schemas = section.payload in ("avro", "protobuf")
-    if own is None:
+    if registry is None:
         if has_schemas:
             document.reject(
                 (*place, "payload"),
                 f"{section.payload} messages need a schema registry; add registry: {{url: …}}",
             )
         return
+
     if not has_schemas:
         document.reject(
-            at,
+            path,
             f"a schema registry is for payload: avro and payload: protobuf, not {section.payload}; "
             "change the payload, or remove the registry",
         )
-    urls = [part.strip() for part in own.url.split(",")]
+
+    urls = [part.strip() for part in registry.url.split(",")]
     if not all(map(_URL.fullmatch, urls)):
         document.reject(
-            (*at, "url"),
+            (*path, "url"),
             "the registry URL should be like https://HOST:PORT, with an optional path; give "
             "credentials as username and password, or token",
         )
-    if own.tls is not None and not all(url.startswith("https:") for url in urls):
-        document.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
-    if (own.username is None) != (own.password is None):
-        document.reject(at, "the registry has only one of username and password; give both")
-    if own.username is not None and own.token is not None:
-        document.reject(at, "the registry has both a username and a token; leave one of them out")
+
+    if registry.tls is not None and not all(url.startswith("https:") for url in urls):
+        document.reject((*path, "tls"), "TLS settings need an https URL; change url, or remove tls")
+    if (registry.username is None) != (registry.password is None):
+        document.reject(path, "the registry has only one of username and password; give both")
+    if registry.username is not None and registry.token is not None:
+        document.reject(path, "the registry has both a username and a token; leave one of them out")
     # Secret files usually end with a newline.
-    if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
+    if registry.token is not None and not _TOKEN.fullmatch(registry.token.strip()):
         document.reject(
-            (*at, "token"),
+            (*path, "token"),
             "the token contains spaces or non-ASCII characters; give only the token, without `Bearer`",
         )
 
@@ -140,17 +149,18 @@ def kafka_client_settings(
     section: KafkaSection | JoinKafkaSection, document: Document, *place: str
 ) -> dict[str, str]:
     """Return the librdkafka settings of the job file section at key path `place`. Raises JobFileError."""
-    found = _tls_files(section.tls, document, place)
+    settings = _tls_files(section.tls, document, place)
     if section.sasl is not None:
-        found["sasl.mechanism"] = section.sasl.mechanism
-        found["sasl.username"] = section.sasl.username
-        found["sasl.password"] = section.sasl.password
-    if found or section.tls is not None:
-        layers = ["sasl"] * (section.sasl is not None) + [
-            "ssl" if section.tls is not None else "plaintext"
-        ]
-        found["security.protocol"] = "_".join(layers)
-    return {**found, **(section.settings or {})}
+        settings["sasl.mechanism"] = section.sasl.mechanism
+        settings["sasl.username"] = section.sasl.username
+        settings["sasl.password"] = section.sasl.password
+
+    transport = "plaintext" if section.tls is None else "ssl"
+    if section.sasl is not None:
+        settings["security.protocol"] = f"sasl_{transport}"
+    elif section.tls is not None:
+        settings["security.protocol"] = transport
+    return {**settings, **(section.settings or {})}
 
 
 def _tls_files(
@@ -163,12 +173,12 @@ def _tls_files(
         "ssl.certificate.location": tls.cert,
         "ssl.key.location": tls.key,
     }
-    found = {}
+    settings = {}
     for name, file in files.items():
         if file is None:
             continue
         path = document.resolve_path(file)
-        found[name] = str(path)
+        settings[name] = str(path)
         if not path.is_file():
             document.reject((*place, "tls"), f"there is no file {path}")
-    return found
+    return settings

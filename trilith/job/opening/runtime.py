@@ -23,6 +23,7 @@ from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import position_column
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
+from trilith.job.schema.live_sources import KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
 from trilith.ps.store.settings import InitFromSection, StoreSection
@@ -62,21 +63,51 @@ class ProcessCounts:
 
 def resolve_training(job: LoadedJob) -> TrainingSettings:
     """Derive the training settings from the train section and the rest of the job. Raises JobFileError."""
-    timed = resolve_timestamps(job) is not None
+    is_timed = resolve_timestamps(job) is not None
+    train = job.settings.train
+    task = task_of(job)
+    metrics = _resolve_metrics(job, is_timed=is_timed)
+    _check_train_limits(job)
+
+    stages = job.settings.stages
+    source = job.settings.source
+    replay_share: Any = train.replay
+    # Only some kinds of source have the keys `records` (a synthetic stream's length) and `lateness`.
+    is_endless = not (stages or train.max_examples or getattr(source, "records", True))
+    lateness_s = getattr(source, "lateness", None) if is_timed else None
+    return replace(
+        extend_section(train, TrainingSettings),
+        early_stopping=train.early_stopping and task.may_stop_early and not is_endless,
+        padded=_padded_stages(job),
+        compensates=task.compensates,
+        needs_user_order=task.needs_user_order,
+        passes=train.passes if stages is None else stages.passes,
+        metrics=task.metrics(metrics, is_timed=is_timed),
+        # Time derived from record order cannot jump.
+        max_jump_s=train.max_jump_s if is_timed else None,
+        quarantine=train.quarantine and job.document.folder / train.quarantine,
+        lateness_us=None if lateness_s is None else round(lateness_s * 1e6),
+        replay=None if replay_share is None else ReplaySpec(replay_share),
+        unique=resolve_deduplication(job),
+        delay=resolve_delay(job),
+    )
+
+
+def _resolve_metrics(job: LoadedJob, *, is_timed: bool) -> MetricsSpec:
     train = job.settings.train
     loss = Defaults(job).loss
     task = task_of(job)
     heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)
+
+    # The comparison with a frozen copy of the model needs real timestamps and at least one binary label.
+    can_compare_frozen = is_timed and not all(is_numeric for _, is_numeric in heads)
     with job.located_at("train", "metrics"):
-        metrics = replace(
+        return replace(
             extend_section(train.metrics, MetricsSpec),
             impressions=has_ranking_metrics(job),
             impression_column=job.settings.slate_column,
-            # The comparison with a frozen copy of the model needs real timestamps and at least one binary label.
-            frozen_s=train.metrics.frozen_s
-            if timed and not all(numbers for _, numbers in heads)
-            else None,
+            frozen_s=train.metrics.frozen_s if can_compare_frozen else None,
             checks_frozen=train.metrics.frozen_s is not None,
             of_numbers=loss.of_numbers,
             top_k=train.metrics.ndcg_at if task.item else None,
@@ -86,35 +117,26 @@ def resolve_training(job: LoadedJob) -> TrainingSettings:
             ),
             heads=heads if loss.heads else (),
         )
+
+
+def _check_train_limits(job: LoadedJob) -> None:
+    train = job.settings.train
     if train.max_wait_s < 1:
         job.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.memory_bytes == 0:
         job.reject(("train", "memory"), "the limit must be above 0, such as 8GiB")
     if train.max_jump_s == 0:
         job.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
+
+
+def _padded_stages(job: LoadedJob) -> tuple[str, ...]:
+    """Return the stages that read Arrow messages from Kafka, which reserve more offsets than they have rows."""
     stages = job.settings.stages
-    source = job.settings.source
-    share: Any = train.replay
-    sources = {"history": stages and stages.history, "live": source}
-    is_endless = not (stages or train.max_examples or getattr(source, "records", True))
-    lateness_s = getattr(source, "lateness", None) if timed else None
-    return replace(
-        extend_section(train, TrainingSettings),
-        early_stopping=train.early_stopping and task.may_stop_early and not is_endless,
-        padded=tuple(
-            k for k, source in sources.items() if getattr(source, "payload", None) == "arrow"
-        ),
-        compensates=task.compensates,
-        needs_user_order=task.needs_user_order,
-        passes=train.passes if stages is None else stages.passes,
-        metrics=task.metrics(metrics, is_timed=timed),
-        # Time derived from record order cannot jump.
-        max_jump_s=train.max_jump_s if timed else None,
-        quarantine=train.quarantine and job.document.folder / train.quarantine,
-        lateness_us=None if lateness_s is None else round(lateness_s * 1e6),
-        replay=None if share is None else ReplaySpec(share),
-        unique=resolve_deduplication(job),
-        delay=resolve_delay(job),
+    sources = {"history": stages.history if stages else None, "live": job.settings.source}
+    return tuple(
+        stage
+        for stage, source in sources.items()
+        if isinstance(source, KafkaSourceSection) and source.payload == "arrow"
     )
 
 
@@ -127,6 +149,7 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
     replicas = serve.replicas * serve.parts if replicas is None else replicas
     if serve.sync_interval_s == 0:
         job.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
+
     host, port = host_and_port(serve.listen)
     metrics_host, metrics_port = (
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
@@ -139,10 +162,11 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
+
     _check_split_columns(job)
-    reached = resolve_tls_and_tokens(job, "serve", serve)
+    access = resolve_tls_and_tokens(job, "serve", serve)
     with job.located_at("serve"):
-        found = replace(
+        config = replace(
             extend_section(serve, ServingConfig),
             replicas=replicas,
             host=host,
@@ -155,10 +179,10 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
             impressions=impression_settings(job),
-            **reached,
+            **access,
         )
     _check_impressions(job)
-    return found
+    return config
 
 
 def _check_split_columns(job: LoadedJob) -> None:
@@ -166,7 +190,11 @@ def _check_split_columns(job: LoadedJob) -> None:
     settings = job.settings
     for column in settings.serve.split_columns:
         features = (section.to_feature() for section in settings.features)
-        ids = {f.columns[0] for f in features if f.kind == "categorical" and not f.attribute_of}
+        ids = {
+            feature.columns[0]
+            for feature in features
+            if feature.kind == "categorical" and not feature.attribute_of
+        }
         allowed = sorted(ids.difference(settings.computed or ()))
         if column not in allowed:
             job.reject(
@@ -182,6 +210,7 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     time = job.settings.event_time
     if section is None:
         return None
+
     section = replace(
         section,
         item=section.item or task_of(job).logged_item_column(),
@@ -189,6 +218,7 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
         infers_slates=job.settings.slates is None,
         ignores_position=bool(position_column(job)),
     )
+
     join = job.settings.join
     if time is None or job.settings.stages is None or join is None or join.kafka:
         return section
@@ -200,6 +230,7 @@ def _check_impressions(job: LoadedJob) -> None:
     section = impression_settings(job)
     if section is None:
         return
+
     columns = {
         getattr(feature, "column", None) or feature.name for feature in job.settings.features
     }
@@ -208,10 +239,13 @@ def _check_impressions(job: LoadedJob) -> None:
             ("serve", "impressions", "item"),
             f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
         )
-    from trilith.serving.server.impressions import ITEM, RESERVED, SERVED_RANDOMLY
+
+    from trilith.serving.server.impression_columns import ITEM, RESERVED, SERVED_RANDOMLY
 
     reserved = RESERVED | {SERVED_RANDOMLY} if job.settings.serve.random_share else RESERVED
-    taken = sorted(reserved & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
+    taken = sorted(reserved & columns)
+    if not taken and ITEM in columns and section.item != ITEM:
+        taken = [ITEM]
     if taken:
         job.reject(
             ("serve", "impressions"),
@@ -248,6 +282,7 @@ def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSectio
         return None
     if is_malformed_credential_url(section.url):
         job.reject(("store", "url"), f"found {redact_url(section.url)}, which {ALMOST_A_URL}")
+
     interval_s = job.settings.serve.sync_interval_s
     every_s = section.interval_s(interval_s)
     if every_s < interval_s or every_s == 0:
@@ -256,6 +291,7 @@ def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSectio
             f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
+
     if job.document.value_at(("store", "keep")) == {"checkpoints": None}:
         section = replace(section, keep=replace(section.keep, copies=None))
     for name, limit in section_to_dict(section.keep).items():
@@ -265,12 +301,14 @@ def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSectio
                 "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
                 + ("history" if name == "history" else "limit"),
             )
+
     memory_bytes = section.compact_after.memory_bytes
     if memory_bytes < _LEAST_COMPACTOR_BYTES:
         job.reject(
             ("store", "compact_after", "memory"),
             f"found {memory_bytes} bytes; set it to 1MiB or more, 512MiB is usual",
         )
+
     folder = job.document.folder if url is None else Path.cwd()
     return replace(section, url=_store_url(folder, section.url))
 
@@ -287,6 +325,7 @@ def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSect
         )
     if section is None:
         return None
+
     checkpoint = None if section.checkpoint is None else str(section.checkpoint)
     folder = job.document.folder
     url, state = (path and url_or_path(path, folder) for path in (section.url, section.state_dict))
@@ -323,6 +362,7 @@ def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None)
     if section.start_timeout_s == 0:
         job.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
     _check_resources(job, section)
+
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
         section,
@@ -362,12 +402,13 @@ def check_cluster(job: LoadedJob, plan: Deployment) -> None:
 
 
 def _store_url(folder: Path, text: str) -> str:
-    found = url_or_path(text, folder)
-    return found if found == text else os.path.normpath(found)
+    url = url_or_path(text, folder)
+    return url if url == text else os.path.normpath(url)
 
 
 def _check_resources(job: LoadedJob, section: ClusterSection) -> None:
-    if 0 < (gpus := section.resources.worker.num_gpus) < _LEAST_GPUS:
+    gpus = section.resources.worker.num_gpus
+    if 0 < gpus < _LEAST_GPUS:
         path = ("cluster", "resources", "worker", "num_gpus")
         job.reject(path, f"found {gpus:g}; set it to 0, or to at least {_LEAST_GPUS:g}")
     for role in fields(section.resources):

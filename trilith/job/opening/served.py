@@ -31,13 +31,15 @@ def served_scores_reader(
     settings = job.settings
     if settings.join is None or not reads_joined_examples(job, settings.join):
         return None
-    own = getattr(settings.source, "follow", None)
-    if not (follow if own is None else own) or not metrics.has_labels:
+    configured = getattr(settings.source, "follow", None)
+    is_followed = follow if configured is None else configured
+    if not (is_followed and metrics.has_labels):
         return None
     # Drawn negatives and the items of a list would repeat the score of their record.
     if settings.drawn_negatives or settings.explode is not None or SCORE in used_columns(job):
         return None
-    from trilith.serving.server.impressions import MODEL
+
+    from trilith.serving.server.impression_columns import MODEL
 
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
     held = (
@@ -56,9 +58,12 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
     logged = impression_settings(job)
     if join is None or not reads_joined_examples(job, join) or settings.drawn_negatives:
         return None
+
+    # The click is the first joined label that the model trains on, or else the first joined label.
     trained = [label.column for label in settings.label_sections]
-    name = next(name for name in (*trained, *join.labels) if name in join.labels)
-    pending_s, adds_late = _late_arrival(job, name)
+    click = next(name for name in (*trained, *join.labels) if name in join.labels)
+    pending_s, adds_late = _late_arrival(job, click)
+
     names_items = logged is None or logged.item is not None
     logs_all = logged is not None and logged.top is None
     ttls = (
@@ -69,7 +74,7 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
     from_log = settings.stages is not None and not settings.stages.catalog
     unlogged = () if logged is None else task_of(job).unlogged_features()
     return LoopSpec(
-        name,
+        click,
         pending_s,
         adds_late,
         names_items,
@@ -87,28 +92,34 @@ def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
     return tuple(
         LoopLabel(
             head.name,
-            sections[at].column,
-            0.0 if value is None else value.weights[at],
+            sections[index].column,
+            0.0 if value is None else value.weights[index],
             head.conditions,
-            sections[at].positive_if,
+            sections[index].positive_if,
             -head.loss.largest_label if head.loss.link == "identity" else 0.0,
             head.loss.largest_label,
-            *_late_arrival(job, sections[at].column),
+            *_late_arrival(job, sections[index].column),
         )
-        for at, head in enumerate(model_heads(job))
+        for index, head in enumerate(model_heads(job))
     )
 
 
 def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
     """Return `pending_s` and `adds_late` of a label (see LoopSpec)."""
     join = resolve_join_spec(job)
-    if join is None or column not in (names := [label.name for label in join.labels]):
+    if join is None:
         return 0.0, False
+    names = [label.name for label in join.labels]
+    if column not in names:
+        return 0.0, False
+
+    # Both delays count from the impression: until its example is written, and until this label is final.
     number = names.index(column)
     written_us = join.write_delay_us or 0
     label = join.labels[number]
     final_us = join.deferred_delays_us.get(number, written_us)
     adds_late = label.keep in ("occurred", "first")
+
     if join.policy == "fake_negatives":
         final_us = label.window_us
     elif join.policy == "two_windows" and label.window_us > written_us and adds_late:

@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.source import Source
+    from trilith.job.schema.event_source import FilesSource
     from trilith.job.schema.job_file import LoadedJob
 
 
@@ -81,7 +82,8 @@ def open_source(
 ) -> Source:
     """Open a job's data source. Raises JobFileError, or SourceError if there is nothing to read.
 
-    columns: The required columns. also: Optional columns, which are read if present.
+    columns: The required columns.
+    also: Optional columns, which are read if present.
     follow: Wait for new records, unless the job file says otherwise.
     events_at: Read the job's streams through the events service at this host:port, not from disk.
     ids: The columns that the reader may hash directly to feature IDs, without creating strings.
@@ -89,7 +91,8 @@ def open_source(
     """
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
-    wanted = [*columns, *filter(None, [order_by])]
+    wanted = [*columns, order_by] if order_by else list(columns)
+
     with job.located_at("source"):
         path = source_path(job) or ""
         match section:
@@ -110,51 +113,61 @@ def open_source(
 
                 # Kafka messages have one field per statistic, so replace each packed column with its statistics' names.
                 also = [part for name in also for part in packed_statistic_names(name) or [name]]
-                both = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
-                topic = open_kafka(section, job.document, both, follow=follow)
+                fields = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
+                topic = open_kafka(section, job.document, fields, follow=follow)
                 _check_columns(job, wanted, topic.known_columns())
                 return topic
+
+    return _open_files(job, section, path, wanted, also, ids, shuffle)
+
+
+def _open_files(
+    job: LoadedJob,
+    section: FilesSource,
+    path: str,
+    wanted: list[str],
+    also: Sequence[str],
+    ids: IdColumns | None,
+    shuffle: ShuffleRule | None,
+) -> Source:
+    """Open a source of files, or of a Delta or Iceberg table. See open_source() for the arguments."""
+    with job.located_at("source"):
         _check_no_output_overlap(job, path)
         wanted = list(dict.fromkeys(wanted))
-        plain = _make_job_reader(
-            job, wanted, ids, sorted(attribute_columns(job).intersection(also))
-        )
+        optional_attributes = sorted(attribute_columns(job).intersection(also))
+        file_reader = _make_job_reader(job, wanted, ids, optional_attributes)
         if isinstance(section, ParquetSource):
             table = _try_open_table(section, path, wanted)
             if table is not None:
                 return _open_table_source(job, section, table, wanted, also, shuffle)
+
         find = DataFileFinder(path)
         if also:
-            present = {*_existing_columns(plain, find(), also), *_optional_impression_columns(job)}
-            if isinstance(section, JsonlSource):
-                present |= {MARK, CLEARED}  # the first records of a file may lack these members
-            plain = _make_job_reader(
-                job, [*wanted, *(name for name in also if name in present)], ids
-            )
+            present = _present_optional_columns(job, file_reader, find(), also)
+            file_reader = _make_job_reader(job, [*wanted, *present], ids)
+
         if section.follow:
             require_compatible(job.document, "followed source")
-        keys = _essential_columns(job, wanted)
+        essential = _essential_columns(job, wanted)
         # A followed source finds new files as it runs, so the callback returns its current list.
         reader: Reader = RelatedFilesReader(
-            plain, wanted, keys, lambda: files if live is None else live.files
+            file_reader, wanted, essential, lambda: files if live is None else live.files
         )
         reader = ConstantColumnsReader(reader, wanted)
         live = FollowedFiles(reader, find) if section.follow else None
         files = live.files if live is not None else find()
-        missing, known = (
-            find_missing_columns(files, plain, _required_columns(job, wanted))
-            if files
-            else ((), ())
-        )
-        if (
-            (stages := job.settings.stages)
-            and not missing
-            and not (stages.items and stages.history == section)
-        ):
-            attributes = sorted(attribute_columns(job).intersection([*wanted, *also]))
-            _warn_of_absent_attributes(
-                path, *map(tuple, find_missing_columns(files, plain, attributes))
+
+        missing: Sequence[str] = ()
+        known: Sequence[str] = ()
+        if files:
+            missing, known = find_missing_columns(
+                files, file_reader, _required_columns(job, wanted)
             )
+        if not missing and _expects_attributes(job):
+            attributes = sorted(attribute_columns(job).intersection([*wanted, *also]))
+            absent, existing = find_missing_columns(files, file_reader, attributes)
+            _warn_of_absent_attributes(path, tuple(absent), tuple(existing))
+
     if missing:
         reject_missing_column(job, missing[0], known)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
@@ -162,6 +175,25 @@ def open_source(
     if live is not None:
         return live
     return FileSource(files, _apply_order_by(job, reader), find, shuffle)
+
+
+def _present_optional_columns(
+    job: LoadedJob, reader: Reader, files: Sequence[DataFile], optional: Sequence[str]
+) -> list[str]:
+    """Return the optional columns that the files have, or may have in later records."""
+    present = {*_existing_columns(reader, files, optional), *_optional_impression_columns(job)}
+    if isinstance(job.settings.source, JsonlSource):
+        present |= {MARK, CLEARED}  # the first records of a file may lack these members
+    return [name for name in optional if name in present]
+
+
+def _expects_attributes(job: LoadedJob) -> bool:
+    """Return whether the source is a stage that should have the attributes. A history with a catalog need not."""
+    stages = job.settings.stages
+    if stages is None:
+        return False
+    is_history = stages.history == job.settings.source
+    return not (is_history and stages.items)
 
 
 def _make_job_reader(
@@ -215,7 +247,10 @@ def _try_open_table(section: ParquetSource, path: str, wanted: Sequence[str]) ->
 
     if section.catalog is not None:
         return open_catalog_table(section.path, section.catalog)
-    return open_table(path) or (None if section.follow else enclosing_table(path, wanted))
+    table = open_table(path)
+    if table or section.follow:
+        return table
+    return enclosing_table(path, wanted)
 
 
 def _open_table_source(
@@ -231,6 +266,7 @@ def _open_table_source(
 
     if section.follow:
         require_compatible(job.document, "Delta or Iceberg table")
+
     known = column_names(table.schema)
     for name in table.missing_columns(_required_columns(job, wanted)):
         reject_missing_column(job, name, known)
@@ -247,8 +283,10 @@ def _open_table_source(
 
 
 def _existing_columns(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
+    """Return the `names` that the first or the last file has."""
+    sampled = [files[0], files[-1]] if len(files) > 1 else files
     known: set[str] = set()
-    for file in {id(file): file for file in (*files[:1], *files[-1:])}.values():
+    for file in sampled:
         with suppress(SourceError):
             known.update(reader.columns(file))
     return [name for name in names if name in known]
@@ -283,6 +321,7 @@ def _check_no_output_overlap(job: LoadedJob, source: str) -> None:
             "the quarantine file is among the files that source reads, so the next run would train on "
             "it; name a file elsewhere",
         )
+
     url = "" if store is None else url_or_path(store.url, folder)
     if url and "://" not in url and would_include(source, Path(url, "blocks", "block")):
         job.reject(
@@ -307,10 +346,12 @@ def _open_log(
     follow = follow if section.follow is None else section.follow
     if follow:
         require_compatible(job.document, "followed source")
+
     names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]))
     skip_lost = section.on_lost == "skip"
     events = resolve_events_section(job)
     is_received = events is not None and is_events_stream(path, events)
+
     source: LogSource | ServedLogSource
     if events_at is None or events is None or not is_received:
         from trilith.ingest.sources.log_source import LogSource
@@ -352,20 +393,23 @@ def _check_columns(job: LoadedJob, columns: Sequence[str], known: Sequence[str])
     """
     settings = job.settings
     columns_of = settings.feature_columns
-    sent = task_of(job).omissible_columns()
+    omissible = task_of(job).omissible_columns()
     if settings.join is not None and settings.serve.impressions is not None:
-        sent.update(columns_of.values())
-        sent.update(name for column in (settings.computed or {}).values() for name in column.of)
+        omissible.update(columns_of.values())
+        omissible.update(
+            name for column in (settings.computed or {}).values() for name in column.of
+        )
     if settings.stages is not None:
-        sent.update(
+        omissible.update(
             columns_of[feature.name]
             for feature in settings.features
             if getattr(feature, "attribute_of", None)
         )
+
     missing = [
         name
         for name in columns
-        if known and name not in known and name not in sent and not is_metadata_column(name)
+        if known and name not in known and name not in omissible and not is_metadata_column(name)
     ]
     if missing:
         reject_missing_column(job, missing[0], known)
@@ -379,6 +423,7 @@ def _check_group_by(job: LoadedJob, reader: Reader, file: DataFile) -> None:
         return
     if head is None:
         return
+
     kinds = {field.name: field.type for field in head.columns.schema}
     for name in job.settings.train.metrics.group_by:
         if name in kinds and is_list(kinds[name]):

@@ -60,18 +60,20 @@ def open_staged_source(
     open_live = partial(open_stage, job, also=also, follow=follow, shuffle=shuffle)
     if section is None:
         return open_live(columns)
+
     event_time = check_stages(job)
     # Always read the event time, because it decides where the historical data ends and the live data begins.
     columns = [*dict.fromkeys([*columns, event_time.column])]
     source = open_live(columns)
     since_us, until_us = (_parse_stage_time_us(job, name) for name in ("since", "until"))
-    past = job.with_source(section.history, _HISTORY)
+    history_job = job.with_source(section.history, _HISTORY)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
-        open_events = partial(open_stage, past, wanted, also)
+        open_events = partial(open_stage, history_job, wanted, also)
         listed = section.history if section.catalog else section.items
         if listed is None or until_us is None:
             return open_events()
+
         key = _HISTORY if section.catalog else ("stages", "items")
         from trilith.job.opening.catalog import open_catalog  # lazy: it imports all file readers
 
@@ -108,16 +110,18 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = resolve_timestamps(job)
     assert event_time is not None  # noqa: S101  # the compatibility table rejects this
-    past = job.with_source(section.history, _HISTORY)
-    if resolve_timestamps(past) != event_time:
+
+    history_job = job.with_source(section.history, _HISTORY)
+    if resolve_timestamps(history_job) != event_time:
         job.reject(
             _HISTORY,
             "the history has its event time in another column than source; add event_time: {column: "
             "...}, which applies to both",
         )
+
     has_list = section.catalog or section.items is not None
     list_key = ("stages", "catalog" if section.catalog else "items")
-    features = build_feature_spec(past, assign_slots(job.settings.features, None))
+    features = build_feature_spec(history_job, assign_slots(job.settings.features, None))
     if has_list and features.recommended is None:
         job.reject(list_key, "the job recommends no items; set serve.recommend")
     if has_list and section.until is None:
@@ -127,6 +131,7 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
             job.reject(list_key, "stages.items is already the list of items; leave one of them out")
         if not isinstance(section.items, FilesSource) or section.items.follow:
             job.reject(list_key, "a list of items must be finite; name files, and leave follow out")
+
     if _is_same_stream(section, job):
         job.reject(
             _HISTORY,
@@ -140,12 +145,12 @@ def check_stages(job: LoadedJob) -> EventTimeSpec:
 
 
 def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
-    past = section.history
+    history = section.history
     source = job.settings.source
-    if isinstance(past, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
-        return (past.servers, past.topic) == (source.servers, source.topic)
+    if isinstance(history, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
+        return (history.servers, history.topic) == (source.servers, source.topic)
     is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))
-    return is_live and getattr(past, "path", None) == getattr(source, "path", "")
+    return is_live and getattr(history, "path", None) == getattr(source, "path", "")
 
 
 def _parse_stage_time_us(job: LoadedJob, name: str) -> int | None:
@@ -153,13 +158,13 @@ def _parse_stage_time_us(job: LoadedJob, name: str) -> int | None:
     if text is None:
         return None
     try:
-        found = datetime.fromisoformat(text)
+        time = datetime.fromisoformat(text)
     except ValueError:
         job.reject(
             ("stages", name),
             f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
         )
-    return timestamp_us(found)
+    return timestamp_us(time)
 
 
 def _open_with_negatives(
@@ -169,11 +174,15 @@ def _open_with_negatives(
     draw = job.settings.drawn_negatives
     if draw is None:
         return open_source(job, columns, also=also, **options)
+
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    # A sample of a few columns needs the other features too, or each click would look like a catalog update.
-    others = {name for owner in rule.owners for name in owner.others} if rule else set()
-    also = (MARK, CLEARED, *sorted(others - {*wanted, LABEL})) if rule else ()
+    also = ()
+    if rule:
+        # A sample of a few columns needs the other features too, or each click would look like a catalog update.
+        others = {name for owner in rule.owners for name in owner.others}
+        also = (MARK, CLEARED, *sorted(others - {*wanted, LABEL}))
+
     source = open_source(job, list(wanted), also=also, **options)
     return NegativeSampler(source, draw, rule, warns=warns)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -55,10 +55,10 @@ if TYPE_CHECKING:
 _US = 1_000_000
 # A Kafka message reserves more offsets than it has rows (docs/design/sources.md#merging). When batches are cut, each
 # unused offset counts as the fraction _PADDING of a record.
-#
+_PADDING = 1 / 256
 # _PADDING_IF_DIVIDED replaces it with `active_workers: all`, which needs small batches while the model is young. The
 # shards count unused offsets toward a model's age too, so a larger fraction is needed to keep those batches small.
-_PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
+_PADDING_IF_DIVIDED = 1 / 4
 
 
 def open_stream(
@@ -67,14 +67,16 @@ def open_stream(
     """Yield each remaining pass over the data as (pass number, training batches). `unread` collects read errors."""
     if unread is not None:
         unread.clear()
+
     _, stage = source_for_partitions(plan.source, request.partitions)
     has_counts = _may_have_count_weights(plan)
-    reread = partial(_reread_examples, plan, clock, request)
-    replay = partial(with_replays, spec=spec, read=reread) if (spec := plan.train.replay) else None
+    replay = None
+    if plan.train.replay:
+        reread = partial(_reread_examples, plan, clock, request)
+        replay = partial(with_replays, spec=plan.train.replay, read=reread)
+
     for number, stream in iter_passes(plan, request, unread):
-        size_at = _batch_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
-        if size_at is not None and plan.train.density is not None:
-            size_at = lambda _: plan.train.batch_size  # noqa: E731  # grown batches are read one by one
+        size_at = _split_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
         repeat = _make_repeat_counting(plan, clock, request).apply_to if has_counts else None
         prepare = partial(
             prepare_batches,
@@ -82,7 +84,7 @@ def open_stream(
             clock=clock,
             size_at=size_at,
             unique=plan.train.unique,
-            delay=None if number else plan.train.delay,
+            delay=plan.train.delay if number == 0 else None,
             keeps_raw=plan.train.metrics.loop is not None and stage != "history",
         )
         batches = transform_pass(stream, number, request, plan.examples, prepare, repeat, replay)
@@ -96,6 +98,7 @@ def iter_passes(
     partitions = request.partitions
     states = request.states
     pacing = request.pacing
+
     source, stage = source_for_partitions(plan.source, partitions)
     source.match_partitions(partitions)
     existing = source.partitions()
@@ -103,17 +106,22 @@ def iter_passes(
     # then counts the missing records as lost.
     gone = [name for name in partitions if name not in existing]
     partitions = [*(name for name in existing if name in partitions), *gone]
-    at = min_positions(states)
-    plan.source.resume(positions_in_all_passes(at, plan.train.passes), None)
+
+    positions = min_positions(states)
+    plan.source.resume(positions_in_all_passes(positions, plan.train.passes), None)
     if plan.train.delay is None:
-        _check_no_pending_labels(plan, partitions, at)
+        _check_no_pending_labels(plan, partitions, positions)
+
     # Early stopping pauses the first pass before its last records, and runs the later passes first
     # (docs/design/sources.md#passes). If the second pass is ahead of the first, the run stopped during that pause. The
     # rest of the first pass then gets the highest pass number, so that it waits for the other workers' later passes.
     is_held_out = any(
-        at.get(partition_name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions
+        positions.get(partition_name_in_pass(name, 1), 0) > positions.get(name, 0)
+        for name in partitions
     )
-    for number in range(1 if stage == "live" else plan.train.passes):
+
+    passes = 1 if stage == "live" else plan.train.passes
+    for number in range(passes):
         skim = _make_skim(plan) if pacing.skips_batches and plan.train.delay is None else None
         reader = _make_stream_reader(
             plan,
@@ -127,9 +135,10 @@ def iter_passes(
             stage=stage,
             until=request.until,
             skim=skim,
-            pass_number=plan.train.passes if is_held_out and not number else number,
+            pass_number=plan.train.passes if is_held_out and number == 0 else number,
         )
-        place = _records_in_pass(at, number)
+
+        place = _records_in_pass(positions, number)
         stream = reader.read(
             [partition_name_in_pass(name, number) for name in partitions],
             states,
@@ -137,10 +146,14 @@ def iter_passes(
             stop=_record_limit(plan, len(existing), partitions, place),
             only_uneven=request.only_uneven,
         )
+
         stream = pacing.select(stream)
-        stream = stream if skim is None else complete_batches(stream, skim)
-        with nullcontext() if skim is None else closing(skim.decoding):
+        if skim is None:
             yield number, stream
+        else:
+            stream = complete_batches(stream, skim)
+            with closing(skim.decoding):
+                yield number, stream
 
 
 def _make_skim(plan: Plan) -> Skim:
@@ -155,21 +168,35 @@ def _make_skim(plan: Plan) -> Skim:
     return Skim({*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL})
 
 
-def _records_in_pass(at: Positions, number: int) -> int:
-    return sum(offset for name, offset in at.items() if pass_number(name) == number)
+def _records_in_pass(positions: Positions, number: int) -> int:
+    return sum(offset for name, offset in positions.items() if pass_number(name) == number)
+
+
+def _split_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
+    """Return the sizes into which batches are split after several were prepared as one."""
+    size_at = _batch_sizes(plan, request, number)
+    if plan.train.density is not None:
+        return lambda _: plan.train.batch_size  # grown batches are read one by one
+    return size_at
 
 
 def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
     """Return a function that gives the batch size after a number of records in pass `number`."""
     size_at = batch_size_schedule(plan.train, len(request.states))
     first = _records_in_pass(min_positions(request.states), number)
-    if (paced := request.pacing.batch_sizes(size_at, first)) is not None:
+    paced = request.pacing.batch_sizes(size_at, first)
+    if paced is not None:
         return paced
     if not _may_have_count_weights(plan):
         return size_at
+
     # If weights are repeat counts, each batch is split into smaller ones, so the previous run may have stopped in the
     # middle of a batch. Shorten this run's first batch, so that it ends where the interrupted batch would have ended.
-    return lambda place: size_at(place) - (place == first) * (place % size_at(place))
+    def aligned_size_at(place: int) -> int:
+        size = size_at(place)
+        return size - place % size if place == first else size
+
+    return aligned_size_at
 
 
 def _make_stream_reader(
@@ -185,20 +212,28 @@ def _make_stream_reader(
     keeps_slates: bool = True,
     **options: Any,
 ) -> StreamReader:
+    """Return the reader that cuts pass `number` into batches. `options` are passed on to StreamReader."""
     train = plan.train
     explode = plan.examples.explode
     features = plan.examples.features
     batch_size = size_at(0)
+
     sizes = None if explode is None else OffsetSizes(explode.sizes)
     if _has_padded_offsets(plan, stage):
         is_divided = pacing.cuts_batches and train.active_workers == "all"
         padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
         sizes = (sizes or OffsetSizes())._replace(of_skipped=padding)
+
     make: Callable[..., StreamReader] = StreamReader
     # Only the first pass delays labels. Later passes do not count in the metrics, and all labels have arrived by then.
-    if train.delay is not None and not number:
+    if train.delay is not None and number == 0:
         folder = None if plan.store is None else delayed_examples_folder(plan)
         make = partial(DelayedReader, delay=train.delay, folder=folder)
+
+    batches_at_once = 1
+    if not pacing.skips_batches and _can_merge_batches(plan, stage):
+        batches_at_once = batches_per_read(batch_size, features.layout.values_per_example)
+
     return make(
         SourcePass(source, number) if number else source,
         plan.examples.event_time,
@@ -206,9 +241,7 @@ def _make_stream_reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=sizes,
-        at_once=batches_per_read(batch_size, features.layout.values_per_example)
-        if not pacing.skips_batches and _can_merge_batches(plan, stage)
-        else 1,
+        at_once=batches_at_once,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
@@ -219,17 +252,18 @@ def _make_stream_reader(
     )
 
 
-def _check_no_pending_labels(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
+def _check_no_pending_labels(plan: Plan, partitions: Sequence[str], positions: Positions) -> None:
     """Raise SourceError if an earlier run with a label delay stopped while examples still waited for their labels."""
     for name in partitions:
-        labeled = at.get(partition_name_in_pass(name, LABELS), at.get(name, 0))
-        if labeled < at.get(name, 0) and labeled not in delayed_examples_folder(
-            plan
-        ).safe_resume_offsets(name):
+        read = positions.get(name, 0)
+        labeled = positions.get(partition_name_in_pass(name, LABELS), read)
+        if labeled >= read:
+            continue
+        if labeled not in delayed_examples_folder(plan).safe_resume_offsets(name):
             raise SourceError(
                 name,
                 labeled,
-                f"{at[name] - labeled:,} labels are still waiting; finish the replay with `trilith "
+                f"{read - labeled:,} labels are still waiting; finish the replay with `trilith "
                 "train` and the job's label delay, or use a new store",
             )
 
@@ -275,34 +309,45 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
     is_stepwise = (plan.task.presets.grain or plan.train.grain) != "example"
-    is_finite = not source.may_grow
-    is_fake = model.loss.name.startswith("fake")
-    others = examples.explode, examples.sampling, examples.catalog_update_rule, plan.train.replay
-    is_possible = _can_merge_batches(plan, stage) and not (
-        any(others) or plan.train.unique or is_fake
-    )
-    is_possible &= not examples.features.is_stateful
-    is_possible &= is_finite or not (is_stepwise or model.is_layered)
+
+    can_reread = not source.may_grow
+    needs_rereading = is_stepwise or model.is_layered
+    is_possible = _allows_repeats(plan, model, stage) and (can_reread or not needs_rereading)
 
     def read_span(span: Span) -> list[PreparedBatch]:
-        found: list[PreparedBatch] = []
+        batches: list[PreparedBatch] = []
         with suppress(SourceError):  # the main reader will raise the same error
-            found.extend(_reread_span(plan, clock, request, span))
-        return found
+            batches.extend(_reread_span(plan, clock, request, span))
+        return batches
 
     is_timed = not isinstance(examples.event_time, OffsetClock)
-    reads = is_finite and is_possible
-    reader = read_span if reads else None
-    size = plan.train.batch_size
+    reader = read_span if can_reread and is_possible else None
     return Counting(
         examples.weight,
         reader,
         is_timed,
         is_stepwise,
         is_possible,
-        size,
+        plan.train.batch_size,
         request.pacing.skips_batches,
     )
+
+
+def _allows_repeats(plan: Plan, model: Pipeline, stage: Stage | None) -> bool:
+    """Return whether each record is one independent example, so that it can be repeated."""
+    examples = plan.examples
+    if not _can_merge_batches(plan, stage) or examples.features.is_stateful:
+        return False
+
+    has_fake_negatives = model.loss.name.startswith("fake")
+    steps_that_add_or_drop_examples = (
+        examples.explode,
+        examples.sampling,
+        examples.catalog_update_rule,
+        plan.train.replay,
+        plan.train.unique,
+    )
+    return not (has_fake_negatives or any(steps_that_add_or_drop_examples))
 
 
 def _reread_span(
@@ -311,10 +356,17 @@ def _reread_span(
     """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
     number = pass_number(span.partition)
     source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
-    # `lambda: True` tells the reader that the stream is over, so that it does not wait for deleted records.
-    stream = _make_stream_reader(
-        plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
-    ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
+    reader = _make_stream_reader(
+        plan,
+        source,
+        number,
+        size_at=lambda _: DEFAULT_CHUNK_ROWS,
+        is_over=lambda: True,  # so that the reader does not wait for deleted records
+        keeps_slates=False,
+    )
+
+    start = {span.partition: span.begin}
+    stream = reader.read([span.partition], [start], place=span.begin, stop=span.end)
     stream = drop_unwanted(stream, number, request, plan.examples)
     yield from prepare_batches(stream, plan.examples, clock)
 
@@ -327,13 +379,18 @@ def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Spa
     return concat_batches(batches)
 
 
-def _record_limit(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
+def _record_limit(
+    plan: Plan, partition_count: int, partitions: Sequence[str], place: int
+) -> int | None:
     """Return the record count at which this worker stops because of train.max_examples, or None for no limit.
 
-    The worker reads `partitions` out of `known` partitions in all, and gets the same share of the remaining records.
+    The worker reads `partitions` out of `partition_count` in all, and gets the same share of the remaining records.
     """
     most = plan.train.max_examples
     if most is None:
         return None
-    left = max(0, most - place)
-    return place + (left if len(partitions) >= known else left * len(partitions) // known)
+
+    remaining = max(0, most - place)
+    if len(partitions) < partition_count:
+        remaining = remaining * len(partitions) // partition_count
+    return place + remaining

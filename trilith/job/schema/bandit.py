@@ -35,14 +35,15 @@ class _Added(FidFeatureSection):
 
     def to_feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Cross:
         del is_unscaled
-        made = Head if self.kind == Head.kind else Cross
-        return made(self.name, self.of, slot, self.pooling, self.table)
+        feature_type = Head if self.kind == Head.kind else Cross
+        return feature_type(self.name, self.of, slot, self.pooling, self.table)
 
 
 def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document) -> JobSettings:
     """Return the settings with the bandit as their model, and with its features. Raises JobFileError."""
     require_compatible(document, "bandit")
     _check_features(settings.features, bandit, document)
+
     roles = _assign_roles(settings.features, bandit)
     added = list(_generate_features(settings.features, roles))
     roles |= {feature.name: "head" if feature.table == HEADS else "cross" for feature in added}
@@ -52,6 +53,7 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
         columns=settings.feature_columns,
         has_fake_negatives=getattr(settings.label, "loss", None) == FakeNegativeWeighted.name,
     )
+
     logged = settings.serve.impressions
     changes: dict[str, Any] = {
         "model": model,
@@ -94,16 +96,20 @@ def _generate_features(
     """Yield a head for the item and for each categorical attribute, and their crosses with the context."""
     if not {"context", "history"} & {*roles.values()}:
         return
+
     ids = [feature for feature in features if isinstance(feature, FidFeatureSection)]
-    given = [{*getattr(feature, "of", ())} for feature in ids]
-    for own in (feature for feature in ids if roles[feature.name] in ("item", "attribute")):
-        yield _combined_feature(f"{own.name} head", Head.kind, HEADS, own)
-        for other in (feature for feature in ids if roles[feature.name] == "context"):
+    listed_crosses = [{*getattr(feature, "of", ())} for feature in ids]
+    item_features = [feature for feature in ids if roles[feature.name] in ("item", "attribute")]
+    context_features = [feature for feature in ids if roles[feature.name] == "context"]
+
+    for item in item_features:
+        yield _combined_feature(f"{item.name} head", Head.kind, HEADS, item)
+        for context in context_features:
             # Two multi-valued features are not crossed. They interact only through the heads.
-            are_lists = own.kind == other.kind == "multi_valued"
-            if not are_lists and {own.name, other.name} not in given:
+            are_lists = item.kind == context.kind == "multi_valued"
+            if not are_lists and {item.name, context.name} not in listed_crosses:
                 yield _combined_feature(
-                    f"{other.name} x {own.name}", Cross.kind, own.table, other, own
+                    f"{context.name} x {item.name}", Cross.kind, item.table, context, item
                 )
 
 
@@ -116,6 +122,7 @@ def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSect
     for member in members:
         if "pooling" in member.model_fields_set:
             pooling = {"pooling": dict(member)["pooling"]}
+
     return _Added.model_construct(
         name=name,
         kind=kind,
@@ -132,6 +139,7 @@ def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSect
 def _check_features(
     features: Sequence[FeatureSection], bandit: BanditSection, document: Document
 ) -> None:
+    # Requests carry the features whose kind has the key `in_requests`, and that leave it unset.
     sent = [feature for feature in features if getattr(feature, "in_requests", "") is None]
     allowed = [feature.name for feature in sent if feature.kind == "categorical"]
     if bandit.item not in allowed:
@@ -140,11 +148,12 @@ def _check_features(
             f"found {bandit.item}, which is not a categorical feature that requests "
             f"carry{did_you_mean(bandit.item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
         )
+
     allowed = [feature.name for feature in sent if feature.name != bandit.item]
-    for at, name in enumerate(bandit.attributes):
+    for index, name in enumerate(bandit.attributes):
         if name not in allowed:
             document.reject(
-                ("bandit", "attributes", at),
+                ("bandit", "attributes", index),
                 f"found {name}, which is not another feature that requests "
                 f"carry{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
             )

@@ -10,7 +10,7 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import CsvSource, TsvSource
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
@@ -26,7 +26,7 @@ def number_columns(job: LoadedJob) -> frozenset[str]:
     labels = [
         label.column
         for label in settings.label_sections
-        if label.loss != "logistic" or (label.positive_if or "").lstrip().startswith(("<", ">"))
+        if label.loss != "logistic" or _is_threshold(label.positive_if)
     ]
     weights = [settings.weight.column] if settings.weight else []
     computed = [
@@ -36,6 +36,10 @@ def number_columns(job: LoadedJob) -> frozenset[str]:
         if kind == "number"
     ]
     return frozenset([*numbers, *labels, *weights, *computed])
+
+
+def _is_threshold(positive_if: str | None) -> bool:
+    return positive_if is not None and positive_if.lstrip().startswith(("<", ">"))
 
 
 def used_columns(job: LoadedJob) -> frozenset[str]:
@@ -60,21 +64,27 @@ def attribute_columns(job: LoadedJob) -> set[str]:
     computed = job.settings.computed or {}
     features = (section.to_feature() for section in job.settings.features)
     names = (name for feature in features if feature.attribute_of for name in feature.columns)
-    return {raw for name in names for raw in (computed[name].of if name in computed else [name])}
+
+    columns: set[str] = set()
+    for name in names:
+        columns.update(computed[name].of if name in computed else [name])
+    return columns
 
 
 def position_column(job: LoadedJob) -> dict[str, float | str]:
     """Return the position column that the job's servers log, with its `in_requests` value, if a feature has one."""
     if job.settings.serve.impressions is None:
         return {}
-    from trilith.serving.server.impressions import POSITION
+    from trilith.serving.server.impression_columns import POSITION
 
-    return {
-        column: value
-        for feature in job.settings.features
-        if (value := getattr(feature, "in_requests", None)) is not None
-        and (column := getattr(feature, "column", None) or feature.name) == POSITION
-    }
+    values = {}
+    for feature in job.settings.features:
+        # Only some kinds of feature have these two keys.
+        column = getattr(feature, "column", None) or feature.name
+        value = getattr(feature, "in_requests", None)
+        if column == POSITION and value is not None:
+            values[POSITION] = value
+    return values
 
 
 def serving_columns(job: LoadedJob) -> set[str]:
@@ -88,40 +98,53 @@ def serving_columns(job: LoadedJob) -> set[str]:
 
 def reject_missing_column(job: LoadedJob, column: str, known: Sequence[str]) -> NoReturn:
     """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
-    settings = job.settings
-    key: KeyPath = ("source",)
-    if settings.label is not None and settings.label.column == column:
-        key = ("label", "column")
-    elif settings.label is not None and settings.label.known_at == column:
-        key = ("label", "known_at")
-    elif settings.labels is not None and column in [label.column for label in settings.labels]:
-        key = ("labels", [label.column for label in settings.labels].index(column), "column")
-    elif settings.weight is not None and settings.weight.column == column:
-        key = ("weight", "column")
-    elif settings.event_time is not None and settings.event_time.column == column:
-        key = ("event_time", "column")
-    elif column in settings.train.metrics.group_by:
-        key = ("train", "metrics", "group_by")
-    elif getattr(settings.source, "order_by", None) == column:
-        key = ("source", "order_by")
-    elif column == deduplication_column(settings.source):
-        key = ("source", "unique")
-    elif column in (getattr(settings.guard, "columns", None) or {}):
-        key = ("guard", "columns", column)
-    for name, computed in (settings.computed or {}).items():
-        if column in computed.of:
-            key = ("computed", name, "of", column)
-    for place, section in enumerate(settings.features):
-        if column in section.to_feature().columns:
-            key = ("features", place)
-    hint = ""
-    if isinstance(settings.source, CsvSource | TsvSource) and settings.source.columns is None:
-        hint = "; if files have no header, set source.header: false and source.columns"
-        others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
-        if others:
-            hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
+    references = _column_references(job)
+    key = next((key for name, key in references if name == column), ("source",))
+    holder = "record" if job.settings.source.format in ("log", "kafka") else "file"
     job.reject(
         key,
-        f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
-        f"{', '.join(known)}{hint}",
+        f"no {holder} has a column {column}{did_you_mean(column, known)}; there are "
+        f"{', '.join(known)}{_header_hint(job, known)}",
     )
+
+
+def _column_references(job: LoadedJob) -> Iterator[tuple[str | None, KeyPath]]:
+    """Yield each column that the job names, with its key. An error points at the first key of its column."""
+    settings = job.settings
+    for place in reversed(range(len(settings.features))):
+        for column in settings.features[place].to_feature().columns:
+            yield column, ("features", place)
+    for name, computed in reversed((settings.computed or {}).items()):
+        for column in computed.of:
+            yield column, ("computed", name, "of", column)
+
+    if settings.label is not None:
+        yield settings.label.column, ("label", "column")
+        yield settings.label.known_at, ("label", "known_at")
+    for place, label in enumerate(settings.labels or ()):
+        yield label.column, ("labels", place, "column")
+    if settings.weight is not None:
+        yield settings.weight.column, ("weight", "column")
+    if settings.event_time is not None:
+        yield settings.event_time.column, ("event_time", "column")
+
+    for column in settings.train.metrics.group_by:
+        yield column, ("train", "metrics", "group_by")
+    yield getattr(settings.source, "order_by", None), ("source", "order_by")
+    yield deduplication_column(settings.source), ("source", "unique")
+    if settings.guard is not None:
+        for column in settings.guard.columns:
+            yield column, ("guard", "columns", column)
+
+
+def _header_hint(job: LoadedJob, known: Sequence[str]) -> str:
+    """Return advice for a text file whose first line may have been misread, or an empty string."""
+    source = job.settings.source
+    if not isinstance(source, CsvSource | TsvSource) or source.columns is not None:
+        return ""
+
+    if len(known) == 1:
+        for delimiter in ",;|\t":
+            if delimiter in known[0]:
+                return f"; fields seem to be separated by {delimiter!r}: set source.delimiter"
+    return "; if files have no header, set source.header: false and source.columns"

@@ -19,16 +19,32 @@ def require_compatible(
 ) -> None:
     """Raise JobFileError if the job's settings cannot be combined.
 
-    use: Check only the rules that name this term. error, at: Replace the error's type, or its location.
+    use: Check only the rules that name this term.
+    error: The type of error to raise instead.
+    at: The key at which to report the error, instead of the rule's own.
     """
-    for path, text in _violated_rules(REJECTED, job, [use], only=use):
-        text = text if "; " in text else f"{text}; leave {path[-1]} out"
-        found = job.redact(job.value_at(at or path))
-        prefix = f"found {found}; " if type(found) in (str, int, float) else ""
-        problem = job.make_problem(
-            at or path, ("is missing; " if job.value_at(path) is None else prefix) + text
-        )
-        raise JobFileError([problem]) if error is None else error(f"{problem.key}: {text}")
+    violation = next(_violated_rules(REJECTED, job, [use], only=use), None)
+    if violation is None:
+        return
+
+    path, text = violation
+    if (
+        "; " not in text
+    ):  # the table writes a rule as "reason; remedy", and may omit the usual remedy
+        text = f"{text}; leave {path[-1]} out"
+
+    value = job.redact(job.value_at(at or path))
+    if job.value_at(path) is None:
+        prefix = "is missing; "
+    elif type(value) in (str, int, float):
+        prefix = f"found {value}; "
+    else:
+        prefix = ""
+
+    problem = job.make_problem(at or path, prefix + text)
+    if error is not None:
+        raise error(f"{problem.key}: {text}")
+    raise JobFileError([problem])
 
 
 def setting_warnings(job: Document, *uses: str) -> list[str]:
@@ -58,17 +74,24 @@ def _violated_rules(
 
 
 def _matching_keys(term: str, job: Document, uses: Sequence[str]) -> list[KeyPath]:
-    """Return the keys that make a term true. A use has the empty key."""
+    """Return the keys that make a term true, or an empty list if it is false.
+
+    "a and b" gives the keys of a if b holds too, and "a, b" gives the keys of either. "no a" gives the key that is
+    absent. A use gives the empty key. Any other term is a trait, or a comparison of a key.
+    """
     if " and " in term:
         first, others = term.split(" and ", 1)
         return _matching_keys(first, job, uses) if _matching_keys(others, job, uses) else []
     if ", " in term:
         return [path for part in term.split(", ") for path in _matching_keys(part, job, uses)]
+
     if term in USES:
         return [()] if term in uses else []
-    if (absent := term.removeprefix("no ")) != term:
+    if term.startswith("no "):
+        absent = term.removeprefix("no ")
         first_key = str(TRAITS.get(absent, absent)).split(", ")[0]
         return [] if _matching_keys(absent, job, uses) else [tuple(first_key.split("."))]
+
     trait = TRAITS.get(term) or _parse_comparison(term)
     if isinstance(trait, str):
         return _matching_keys(trait, job, uses)
@@ -77,6 +100,7 @@ def _matching_keys(term: str, job: Document, uses: Sequence[str]) -> list[KeyPat
 
 
 def _parse_comparison(term: str) -> tuple[str, Callable[[Any], object]]:
+    """Parse "key > 1", "key: a|b" or "key" into a key pattern and a test of its value."""
     key, _, bound = term.partition(" > ")
     if bound:
         return key, lambda value: value > int(bound)
@@ -87,13 +111,17 @@ def _parse_comparison(term: str) -> tuple[str, Callable[[Any], object]]:
 def _values_at(
     value: Any, keys: Sequence[str], path: KeyPath = ()
 ) -> Iterator[tuple[KeyPath, Any]]:
-    """Yield the values at a key pattern, except null, false and empty lists."""
+    """Yield the values at a key pattern, except null, false and empty lists.
+
+    Each of `keys` matches one level: "a|b" matches either name, "!a|b" all other names, and "*" every name.
+    """
     if not keys:
         if value is not False and value not in (None, []):
             yield path, value
     elif isinstance(value, dict | list):
         names = keys[0].lstrip("!").split("|")
         is_negated = keys[0].startswith(("!", "*"))
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        children = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in children:
             if (key in names) != is_negated:
                 yield from _values_at(item, keys[1:], (*path, key))

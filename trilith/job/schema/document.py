@@ -100,13 +100,13 @@ class Document:
         return resolve_local_path(text, self.folder)
 
     def value_at(self, path: KeyPath) -> Any:
-        found: Any = self.root
+        value: Any = self.root
         for key in path:
             try:
-                found = found[key]
+                value = value[key]
             except (KeyError, IndexError, TypeError):
                 return None
-        return found
+        return value
 
     def with_value(self, path: KeyPath, value: Any) -> Document:
         """Return a copy with the value at a key path replaced, creating missing mappings.
@@ -114,35 +114,41 @@ class Document:
         A string in the path selects a list item by name. Raises JobFileError if the path is invalid.
         """
         root = dict(self.root)
-        here: Any = root
-        at: KeyPath = ()
+        container: Any = root
+        resolved_path: KeyPath = ()
+
         for end, key in enumerate(path, start=1):
-            found = self._resolve_key(here, at, key)
-            at = (*at, found)
+            resolved_key = self._resolve_key(container, resolved_path, key)
+            resolved_path = (*resolved_path, resolved_key)
             if end == len(path):
-                here[found] = value
+                container[resolved_key] = value
                 break
-            below = here.get(found) if isinstance(here, dict) else here[found]
-            if below is not None and not isinstance(below, dict | list):
+
+            child = (
+                container.get(resolved_key)
+                if isinstance(container, dict)
+                else container[resolved_key]
+            )
+            if child is not None and not isinstance(child, dict | list):
                 self.reject(
-                    at,
+                    resolved_path,
                     f"this value is not a mapping, so it has no key {path[end]}; set it as a whole",
                 )
-            here[found] = list(below) if isinstance(below, list) else dict(below or {})
-            here = here[found]
+            container[resolved_key] = list(child) if isinstance(child, list) else dict(child or {})
+            container = container[resolved_key]
         return replace(self, root=root)
 
-    def _resolve_key(self, here: Any, at: KeyPath, key: str | int) -> str | int:
+    def _resolve_key(self, container: Any, resolved_path: KeyPath, key: str | int) -> str | int:
         """Return a mapping key unchanged, or convert a list item's name or number to its index."""
-        if not isinstance(here, list):
+        if not isinstance(container, list):
             return key
-        names = [item.get("name") if isinstance(item, dict) else item for item in here]
+        names = [item.get("name") if isinstance(item, dict) else item for item in container]
         if key in names:
             return names.index(key)
-        if str(key).isdecimal() and int(key) < len(here):
+        if str(key).isdecimal() and int(key) < len(container):
             return int(key)
         known = ", ".join(str(name) for name in names if name is not None)
-        raise self._error_at(at, f"this list has no item {key}; allowed: {known}")
+        raise self._error_at(resolved_path, f"this list has no item {key}; allowed: {known}")
 
     def format_path(self, path: KeyPath) -> str:
         """Format a key path such as features[user].ttl, using the names of list items if they have one."""
@@ -230,12 +236,14 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
         ) from error
     except yaml.YAMLError as error:
         raise JobFileError([JobFileProblem(file, None, "", f"is not YAML: {error}")]) from error
+
     if node is None:
         raise JobFileError(
             [JobFileProblem(file, None, "", "the job file is empty; a job begins with job: NAME")]
         )
     if not isinstance(node, yaml.MappingNode):
         raise JobFileError([JobFileProblem(file, 1, "", "the file is not a mapping of keys")])
+
     reader = _Reader(file, environment)
     root: dict[str, Any] = reader.read_value(node, ())
     return Document(file, folder, root, reader.lines, reader.written)
@@ -300,6 +308,7 @@ class _Reader:
         self._track_expanded_size(node, path, _VALUE_SIZE)
         if isinstance(node, yaml.ScalarNode):
             return self._read_scalar(node, path)
+
         if any(node is outer for outer in self._open_nodes):
             self._reject(node, path, "this YAML alias refers to itself")
         self._open_nodes.append(node)
@@ -313,18 +322,18 @@ class _Reader:
         return self._reject(node, path, f"job files do not support the YAML type {node.tag}")
 
     def _read_mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         for key_node, value_node in node.value:
             key = key_node.value
             if not isinstance(key_node, yaml.ScalarNode) or not isinstance(key, str):
                 self._reject(key_node, path, "this mapping has a key that is not a plain name")
             self._check_encodable(key, key_node, path)
-            here = (*path, key)
-            if key in found:
-                self._reject(key_node, here, "this key is given twice; keep one of them")
-            self.lines[here] = key_node.start_mark.line + 1
-            found[key] = self.read_value(value_node, here)
-        return found
+            key_path = (*path, key)
+            if key in mapping:
+                self._reject(key_node, key_path, "this key is given twice; keep one of them")
+            self.lines[key_path] = key_node.start_mark.line + 1
+            mapping[key] = self.read_value(value_node, key_path)
+        return mapping
 
     def _read_scalar(self, node: yaml.ScalarNode, path: KeyPath) -> str | int | float | bool | None:
         text: str = node.value
@@ -334,10 +343,12 @@ class _Reader:
                 self.written[text] = _VARIABLE.sub(r"${\1}", node.value)
         self._check_encodable(text, node, path)
         self._track_expanded_size(node, path, len(text))
+
         if node.style is not None:  # quoted or block scalar
             return text
         if text in _CONSTANTS:
             return _CONSTANTS[text]
+
         is_integer = _INTEGER.fullmatch(text) is not None
         if not is_integer and _REAL.fullmatch(text) is None:
             return text
@@ -373,15 +384,15 @@ class _Reader:
         name = match[1]
         default = match[2]
         # As in a shell, the default also replaces an empty variable.
-        found = self._environment.get(name) or default
-        if found is None:
+        value = self._environment.get(name) or default
+        if value is None:
             self._reject(
                 node,
                 path,
                 f"the environment variable {name} is not set; set it, or write "
                 f"${{{name}:-DEFAULT}}",
             )
-        return found
+        return value
 
     def _reject(self, node: yaml.Node, path: KeyPath, message: str) -> NoReturn:
         key = redact_value(".".join(map(str, path)))

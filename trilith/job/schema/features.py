@@ -70,17 +70,17 @@ class FeatureSection(PydanticSection):
 
     def to_feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Feature:
         """Build the feature from this section. Set `is_unscaled` if the model was trained on raw values."""
-        made = KINDS[self.kind]
-        given = {
+        feature_type = KINDS[self.kind]
+        settings = {
             name: getattr(self, name)
-            for name in _fields_by_name(made)
+            for name in _fields_by_name(feature_type)
             if name in type(self).model_fields
         }
-        if "column" in given:
-            given["column"] = given["column"] or self.name
-        if "slot" in given:
-            given["slot"] = slot
-        return made.from_settings(given, is_unscaled=is_unscaled)
+        if "column" in settings:
+            settings["column"] = settings["column"] or self.name
+        if "slot" in settings:
+            settings["slot"] = slot
+        return feature_type.from_settings(settings, is_unscaled=is_unscaled)
 
 
 class FidFeatureSection(FeatureSection):
@@ -135,8 +135,8 @@ class ComputedSection:
 
 
 def _fields_by_name(feature: type[Feature]) -> dict[str, Any]:
-    made: Any = feature
-    return {field.name: field for field in fields(made)}
+    feature_type: Any = feature
+    return {field.name: field for field in fields(feature_type)}
 
 
 def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
@@ -151,6 +151,7 @@ def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
                 keys["keep_names"] = (bool, _keep_names_field())
         elif setting.metadata:
             keys[name] = (hints[name], setting)
+
     has_slot = issubclass(feature, FidFeature) and feature.has_own_rows
     return create_model(
         f"{feature.__name__}Feature",

@@ -76,11 +76,11 @@ def load_job(
 
     `environment` defaults to os.environ. `changes` sets values by key path (see Document.with_value).
     """
-    known = os.environ if environment is None else environment
-    document = read_document(Path(path), known)
+    variables = os.environ if environment is None else environment
+    document = read_document(Path(path), variables)
     for place, value in (changes or {}).items():
         document = document.with_value(place, value)
-    return validate_job(document, known)
+    return validate_job(document, variables)
 
 
 def parse_job(
@@ -92,8 +92,8 @@ def parse_job(
 ) -> LoadedJob:
     """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
     where = Path.cwd() if folder is None else folder
-    known = os.environ if environment is None else environment
-    return validate_job(parse_document(text, file, where, known), known)
+    variables = os.environ if environment is None else environment
+    return validate_job(parse_document(text, file, where, variables), variables)
 
 
 @cache
@@ -122,6 +122,7 @@ def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJo
         settings = JobSettings.model_validate_json(json.dumps(root), strict=True)
     except ValidationError as error:
         raise JobFileError(validation_problems(document, error, job_schema())) from error
+
     if settings.bandit is not None:
         from trilith.job.schema.bandit import with_bandit
 
@@ -143,12 +144,15 @@ def _with_ranges_expanded(document: Document) -> Document:
     entries = document.root.get(_FEATURES)
     if not isinstance(entries, list):
         return document
+
+    # Expanding renumbers the entries, so each expanded entry gets the line numbers of the one that it came from.
     lines = {path: line for path, line in document.lines.items() if path[:1] != (_FEATURES,)}
     lines[(_FEATURES,)] = document.line_number((_FEATURES,)) or 1
     lines_of: dict[str | int, dict[KeyPath, int]] = {}
     for path, line in document.lines.items():
         if path[:1] == (_FEATURES,) and len(path) > 1:
             lines_of.setdefault(path[1], {})[path[2:]] = line
+
     features: list[Any] = []
     for place, entry in enumerate(entries):
         old: KeyPath = (_FEATURES, place)
@@ -164,22 +168,24 @@ def _with_ranges_expanded(document: Document) -> Document:
 
 def _expand_feature_entry(document: Document, path: KeyPath, entry: Any) -> list[Any]:
     name = entry.get("name") if isinstance(entry, dict) else None
-    found = _RANGE.search(name) if isinstance(name, str) else None
-    if found is None:
+    match = _RANGE.search(name) if isinstance(name, str) else None
+    if match is None:
         return [entry]
-    first, last = (int(end[:_LONGEST_END]) for end in found.groups())
+
+    first, last = (int(end[:_LONGEST_END]) for end in match.groups())
     if not first <= last < first + _LONGEST_RANGE:
         document.reject(
             (*path, "name"),
-            f"found the range {found[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
+            f"found the range {match[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
             "numbers",
         )
+
     for key, value in entry.items():
-        others = set(_RANGE.findall(str(value))) - {found.groups()}
+        others = set(_RANGE.findall(str(value))) - {match.groups()}
         if others:
-            message = f"found a range that differs from {found[0]} in the feature's name; use the same one"
+            message = f"found a range that differs from {match[0]} in the feature's name; use the same one"
             document.reject((*path, key), message)
-    return [_substitute_range(entry, found[0], str(number)) for number in range(first, last + 1)]
+    return [_substitute_range(entry, match[0], str(number)) for number in range(first, last + 1)]
 
 
 def _substitute_range(value: Any, range_text: str, number: str) -> Any:

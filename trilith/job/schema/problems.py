@@ -38,14 +38,14 @@ def validation_problems(
     """
     errors = error.errors()
     paths = [_to_path(document, detail["loc"], keep_last=False) for detail in errors]
-    found: dict[tuple[object, ...], JobFileProblem] = {}
+    problems: dict[tuple[object, ...], JobFileProblem] = {}
     for detail, path in zip(errors, paths, strict=True):
         if detail["type"] in _OF_WHOLE and any(_is_parent_path(path, other) for other in paths):
             continue
         problem = _to_problem(document, detail, _Schema(schema))
         identity = (problem.line, problem.key.rpartition(".")[2], problem.message)
-        found.setdefault(identity, problem)
-    return sorted(found.values(), key=lambda problem: problem.line or 0)
+        problems.setdefault(identity, problem)
+    return sorted(problems.values(), key=lambda problem: problem.line or 0)
 
 
 def _is_parent_path(outer: KeyPath, inner: KeyPath) -> bool:
@@ -58,13 +58,14 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
     path = _to_path(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret_name(key)), None)
-    found = format_actual_value(
-        document.redact(error["input"], secret or (path[-1] if path else ""))
-    )
+    last_key = path[-1] if path else ""
+    found = format_actual_value(document.redact(error["input"], secret or last_key))
+
     if kind == _NOT_THERE:
         return document.make_problem(
             path, _with_note("is missing", schema.missing_key_hint(document, path))
         )
+
     if kind in _UNKNOWN_KEY:
         known = schema.keys(document, path[:-1])
         if secret is not None:
@@ -72,6 +73,7 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
         return document.make_problem(
             path, f"unknown key{did_you_mean(str(path[-1]), known)}; " + _format_allowed(known)
         )
+
     if kind in (_NO_TAG, _WRONG_TAG):
         key = str(context["discriminator"]).strip("'")
         tags = schema.tags(document, path)
@@ -82,10 +84,12 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
             (*path, key),
             f"found {format_actual_value(tag)}{did_you_mean(tag, tags)}; {_format_allowed(tags)}",
         )
+
     if kind == _WHOLE_MESSAGE:
         wrong_key = context.get("key")
         at = path if wrong_key is None else (*path, wrong_key)
         return document.make_problem(at, error["msg"])
+
     wanted = _reword_message(error["msg"])
     if error["input"] is None:
         return document.make_problem(path, f"has no value; {wanted.removesuffix(_QUOTED)}")
@@ -127,8 +131,8 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     nearest = difflib.get_close_matches(word.strip().casefold(), by_letters, 1)
     if not nearest:
         return ""
-    found = by_letters[nearest[0]]
-    return f", did you mean {found if found == found.strip() else repr(found)}?"
+    suggestion = by_letters[nearest[0]]
+    return f", did you mean {suggestion if suggestion == suggestion.strip() else repr(suggestion)}?"
 
 
 def _format_allowed(words: Iterable[str]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import yaml
@@ -79,37 +79,33 @@ class _Walk:
         tag = next(
             (key for key, member in options[0]["properties"].items() if "const" in member), None
         )
+        variants = {}
         if tag is None:
             description = options[0].get("description", description)
-        part = ReferenceSection(
-            place,
-            description,
-            tag,
-            {}
-            if tag is None
-            else {_tag_value(option, tag): _first_paragraph(option) for option in options},
-            {},
-        )
-        self.parts.append(part)
+        else:
+            variants = {_tag_value(option, tag): _first_paragraph(option) for option in options}
+
         kinds_of: dict[ReferenceKey, list[str]] = {}
-        within: dict[str, tuple[Mapping[str, Any], str]] = {}
+        nested: dict[str, tuple[Mapping[str, Any], str]] = {}
         for option in options:
             for name, member in option["properties"].items():
                 if name == tag:
                     continue
                 key = self._document_key(place, name, member, option)
-                kinds_of.setdefault(key, []).extend(
-                    [] if tag is None else [_tag_value(option, tag)]
-                )
+                kinds = kinds_of.setdefault(key, [])
+                if tag is not None:
+                    kinds.append(_tag_value(option, tag))
                 if key.keys_at is not None:
-                    within[key.keys_at] = (member, key.description)
+                    nested[key.keys_at] = (member, key.description)
+
         groups: dict[tuple[str, ...], tuple[ReferenceKey, ...]] = {}
         for key, kinds in kinds_of.items():
             groups[tuple(kinds)] = (*groups.get(tuple(kinds), ()), key)
-        self.parts[self.parts.index(part)] = replace(part, keys=groups)
-        for where, (member, of_key) in within.items():
-            if all(section.place != where for section in self.parts):  # a sibling may contain it
-                self.visit(where, member, of_key)
+        self.parts.append(ReferenceSection(place, description, tag, variants, groups))
+
+        for path, (member, key_description) in nested.items():
+            if all(section.place != path for section in self.parts):  # a sibling may contain it
+                self.visit(path, member, key_description)
 
     def _document_key(
         self, place: str, name: str, schema: Mapping[str, Any], section: Mapping[str, Any]
@@ -135,8 +131,11 @@ class _Walk:
         kinds = [
             option.get("type") for option in self._variants(schema) if "properties" not in option
         ]
-        end = "[NAME]" if "array" in kinds else ".NAME" if "object" in kinds else ""
-        return self._places.setdefault(json.dumps(sections, sort_keys=True), place + end)
+        if "array" in kinds:
+            place += "[NAME]"
+        elif "object" in kinds:
+            place += ".NAME"
+        return self._places.setdefault(json.dumps(sections, sort_keys=True), place)
 
     def _format_default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
         """Format a default value in job file syntax, such as 1h instead of 3600.0."""
@@ -151,6 +150,7 @@ class _Walk:
                 if item != known[key].get("default", item)
             )
             return f"{{{', '.join(entries)}}}"
+
         if value is not None and "duration" in types:
             return format_duration(value)
         if value is not None and "size" in types:
@@ -172,13 +172,14 @@ class _Walk:
         return f"list of {items.pop()}s" if len(items) == 1 and None not in items else "list"
 
     def _nested_sections(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
-        found = []
+        sections = []
         for option in self._variants(schema):
             if "properties" in option:
-                found.append(option)
+                sections.append(option)
             for inner in (option.get("items"), option.get("additionalProperties")):
-                found += self._nested_sections(inner) if isinstance(inner, dict) else []
-        return found
+                if isinstance(inner, dict):
+                    sections += self._nested_sections(inner)
+        return sections
 
     def _variants(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the alternatives (anyOf or oneOf) of a JSON schema, with references resolved."""
@@ -190,7 +191,7 @@ class _Walk:
             return [dict(schema)]
         if several[0].get("pattern") in _PATTERNS:
             return [several[0]]
-        return [found for branch in several for found in self._variants(branch)]
+        return [variant for branch in several for variant in self._variants(branch)]
 
 
 def format_value(value: Any) -> str:
@@ -220,6 +221,7 @@ def _describe_bounds(schema: Mapping[str, Any]) -> str:
     most = schema.get("maximum", schema.get("exclusiveMaximum"))
     if least is None or least < -_LARGEST_BOUND:
         return ""
+
     if 0 < least < _SMALLEST_BOUND:
         lower = "above 0"
     else:

@@ -45,15 +45,18 @@ class Feed(NextItem):
 
     def check(self) -> None:
         super().check()
-        if (rules := super().selection) is not None and rules.user not in (None, self.user):
+        rules = super().selection
+        if rules is not None and rules.user not in (None, self.user):
             problem = f"it must equal {self._section}.user, {self.user}"
             self.job.reject(("serve", "recommend", "selection", "user"), problem)
+
         join = self.job.settings.join
         name = self._click.column
         joined = None if join is None else join.labels.get(name)
         if joined is not None and joined.value not in ("occurred", "ignored"):
             problem = "a feed's first label is whether an action occurs; leave value out"
             self.job.reject(("join", "labels", name, "value"), problem)
+
         for place, label in enumerate((self.job.settings.labels or [])[1:], 1):
             if join is not None and label.column not in join.labels.keys() - {name}:
                 self.job.reject(
@@ -72,14 +75,19 @@ class Feed(NextItem):
         sections = self.job.settings.labels
         if sections is None or label.name == self._click.column:
             return label
+
+        # Several labels may read this column. Each has a set of columns that it is conditional on.
         conditions = [
-            {sections[at].column for at in head.conditions}
+            {sections[index].column for index in head.conditions}
             for section, head in zip(sections, model_heads(self.job), strict=True)
             if section.column == label.name
         ]
-        if len({frozenset(given - {label.name, self._click.column}) for given in conditions}) > 1:
+        implied = {label.name, self._click.column}
+        distinct_conditions = {frozenset(columns - implied) for columns in conditions}
+        if len(distinct_conditions) > 1:
             problem = f"the labels of column {label.name} have different conditions; join its action under two names"
             self.job.reject(("labels",), problem)
+
         given = sorted(set.intersection(*conditions)) if conditions else []
         return replace(super().joined_label(label), is_deferred=True, given=tuple(given))
 
@@ -88,6 +96,7 @@ class Feed(NextItem):
         sections = self.job.settings.labels
         if sections is None:
             return options
+
         from trilith.model.recommender.further_labels import FurtherLabel
 
         heads = model_heads(self.job)
@@ -110,7 +119,8 @@ class Feed(NextItem):
         self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]
     ) -> list[TableSpec]:
         tables = super().state_tables(features, model, ttl_s)
-        if (labels := cast("RecommenderCore", model).retrieval.labels) is not None:
+        labels = cast("RecommenderCore", model).retrieval.labels
+        if labels is not None:
             from trilith.model.recommender.label_sums import label_table_specs
 
             tables += label_table_specs(labels.affinities.exposure, ttl_s)
@@ -131,27 +141,35 @@ class Feed(NextItem):
             )
 
     def warnings(self) -> list[str]:
+        warnings = []
+        if self.job.settings.serve.impressions:
+            warnings = [
+                f"servers do not log {name} for weight or group_by; use a context feature's column"
+                for name in self._unlogged_columns()
+            ]
+
         keys = self.job.document.root
         owners = {entry.get("attribute_of") for entry in keys["features"]}
         owners |= {self.user, self.item, self._options.guest}
-        unlogged = [
-            f"servers do not log {name} for weight or group_by; use a context feature's column"
-            for name in (self._unlogged_columns() if self.job.settings.serve.impressions else ())
-        ]
-        return unlogged + [
-            f"features[{entry['name']}].ttl is ignored: a feed keeps no rows for its context; leave ttl out"
-            for entry in keys["features"]
-            if entry.get("ttl") and not entry.get("attribute_of") and entry["name"] not in owners
-            if keys["model"]["kind"] == "recommender"
-        ]
+        for entry in keys["features"]:
+            is_context = not entry.get("attribute_of") and entry["name"] not in owners
+            if is_context and entry.get("ttl") and keys["model"]["kind"] == "recommender":
+                warnings.append(
+                    f"features[{entry['name']}].ttl is ignored: a feed keeps no rows for its context; leave ttl out"
+                )
+        return warnings
 
     def _unlogged_columns(self) -> list[str]:
-        from trilith.serving.server.impressions import POSITION, RESERVED
+        from trilith.serving.server.impression_columns import POSITION, RESERVED
 
         settings = self.job.settings
         logged = {*RESERVED, POSITION, SOURCE}
-        features = (f for f in settings.features if f.name not in self.unlogged_features())
-        logged.update(settings.computed or (), *(f.to_feature().columns for f in features))
+        features = (
+            feature for feature in settings.features if feature.name not in self.unlogged_features()
+        )
+        logged.update(
+            settings.computed or (), *(feature.to_feature().columns for feature in features)
+        )
         logged.update(settings.join.labels if settings.join else ())
         weights = [settings.weight.column] if settings.weight else []
         return sorted({*weights, *settings.train.metrics.group_by} - logged)
@@ -181,7 +199,9 @@ class Feed(NextItem):
         """Return the columns that only events or only impressions have."""
         events = self.events
         settings = self.job.settings
-        further = [own.column for own in (*(settings.labels or ()), settings.weight) if own]
+        further = [
+            section.column for section in (*(settings.labels or ()), settings.weight) if section
+        ]
         further += settings.train.metrics.group_by
         return {*events.label_columns, *further, *filter(None, [events.event, events.guest])}
 

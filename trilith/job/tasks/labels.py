@@ -28,23 +28,29 @@ def model_heads(job: LoadedJob) -> tuple[Head, ...]:
     """Return the heads of a multi-label model, or () for a single label. Raises JobFileError."""
     sections = job.settings.labels or ()
     names = [section.name or section.column for section in sections]
-    binary = [name for at, name in enumerate(names) if not LOSSES[sections[at].loss].of_numbers]
+    binary = [
+        name for index, name in enumerate(names) if not LOSSES[sections[index].loss].of_numbers
+    ]
+
     heads = []
     for place, section in enumerate(sections):
         if names.index(names[place]) < place:
             problem = f"found {names[place]} twice; give every label a name of its own"
             job.reject(("labels", place, "name"), problem)
+
+        # Follow `given` from this label to one that has no condition.
         chain = [place]
-        while (given := sections[chain[-1]].given) is not None:
+        while (condition := sections[chain[-1]].given) is not None:
             path = ("labels", chain[-1], "given")
-            if given not in binary:
-                hint = f"{did_you_mean(given, binary)}; allowed: {', '.join(binary) or 'none'}"
-                job.reject(path, f"found {given}, which is not a binary label{hint}")
-            if names.index(given) in chain:
-                cycle = " given ".join([*(names[at] for at in chain), given])
+            if condition not in binary:
+                hint = f"{did_you_mean(condition, binary)}; allowed: {', '.join(binary) or 'none'}"
+                job.reject(path, f"found {condition}, which is not a binary label{hint}")
+            if names.index(condition) in chain:
+                cycle = " given ".join([*(names[index] for index in chain), condition])
                 job.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
-            chain.append(names.index(given))
+            chain.append(names.index(condition))
         heads.append(Head(names[place], LOSSES[section.loss], section.weight, tuple(chain[1:])))
+
     if heads and heads[0].conditions:
         root = names[heads[0].conditions[-1]]
         job.reject(
@@ -58,12 +64,16 @@ def resolve_label(job: LoadedJob) -> LabelSpec | HeadLabels:
     if job.settings.labels is not None:
         return _head_labels(job)
     section = job.settings.label
-    explode = job.settings.explode
-    makers = ("positive_in", "positive_at", "label_after")
     if section is not None:
         return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
-    if any(getattr(explode, name, None) for name in makers) or job.settings.drawn_negatives:
+
+    explode = job.settings.explode
+    explode_makes_label = explode is not None and (
+        explode.positive_in or explode.positive_at or explode.label_after
+    )
+    if explode_makes_label or job.settings.drawn_negatives:
         return LabelSpec(LABEL)
+
     column = _LABELS.get(job.settings.source.format)
     if column is None:
         job.reject(

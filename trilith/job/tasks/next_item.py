@@ -46,12 +46,15 @@ class NextItem(Task):
         roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
         ids = list(dict.fromkeys(str(model[role]) for role in roles))
         names = [entry.get("name") for entry in entries]
-        defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
-        features = [
-            {"name": entry.get("name"), **defaults[entry.get("name") not in ids], **entry}
-            for entry in (*({"name": name} for name in ids if name not in names), *entries)
-        ]
+        unlisted = [{"name": name} for name in ids if name not in names]
+
+        features = []
+        for entry in (*unlisted, *entries):
+            is_id = entry.get("name") in ids
+            defaults = {"kind": "categorical"} if is_id else {"attribute_of": model["item"]}
+            features.append({"name": entry.get("name"), **defaults, **entry})
         features += [{"kind": "categorical", **entry} for entry in context]
+
         time = keys.get("event_time", IN_ORDER)
         return {**keys, "model": model, "features": features, "event_time": dict(time)}
 
@@ -84,9 +87,10 @@ class NextItem(Task):
             for feature in features
             if feature.kind == "categorical" and getattr(feature, "attribute_of", None) is None
         ]
-        ids = {"user": model.user, "item": model.item} | (
-            {"guest": model.guest} if model.guest else {}
-        )
+
+        ids = {"user": model.user, "item": model.item}
+        if model.guest:
+            ids["guest"] = model.guest
         for key, name in ids.items():
             if name not in plain:
                 job.reject(
@@ -100,6 +104,7 @@ class NextItem(Task):
             job.reject(
                 (self._section, "guest"), "guest must be a different feature than user and item"
             )
+
         slots = []
         for place, feature in enumerate(features):
             keys = dict(feature)
@@ -109,12 +114,14 @@ class NextItem(Task):
                     "the sources read the real IDs and attributes; set in_requests only on context"
                 )
                 job.reject(("features", place, "in_requests"), problem)
+
             if is_id and keys["slot"] is not None:
                 if keys["slot"] in slots:
                     job.reject(
                         ("features", place, "slot"), "give the user, item and guest different slots"
                     )
                 slots.append(keys["slot"])
+
             if not is_id and keys.get("attribute_of") != model.item:
                 self._check_context(place, plain)
             if feature.name != model.item and getattr(feature, "admission", None) is not None:
@@ -171,7 +178,7 @@ class NextItem(Task):
         #
         # Later batches double up to twice, but only if that adds at most 30 seconds of event time. The events of a
         # batch do not see each other's updates, so a batch that covered a long time would use stale counts.
-        growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
+        growth = BatchSizeGrowth(after=18, most_doublings=2, density=DensityLimit(256, 30_000_000))
         return replace(
             Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256, growth=growth
         )

@@ -37,13 +37,15 @@ class ScoredFeed(Feed):
         """Add the features of the user, item and guest. Other features are context unless they have `attribute_of`."""
         if not isinstance(keys["candidates"], dict):
             return keys  # validation reports it
+
         section = {"user": "user", "item": "item", **keys["candidates"]}
         ids = [str(section[role]) for role in ("user", "item", "guest") if section.get(role)]
         entries = keys.get("features", [])
         names = [entry.get("name") for entry in entries]
+        unlisted = [{"name": name} for name in ids if name not in names]
         features = [
             {"kind": "categorical", **entry} if entry.get("name") in ids else entry
-            for entry in (*({"name": name} for name in ids if name not in names), *entries)
+            for entry in (*unlisted, *entries)
         ]
         return {"event_time": dict(IN_ORDER), **keys, "candidates": section, "features": features}
 

@@ -115,14 +115,16 @@ class Task:
 
         context: The argument `context` as entries for `features`. It is empty unless the task has `takes_context`.
         """
-        if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
+        serve = keys.get("serve") or {}
+        recommend = serve.get("recommend") or {}
+        if recommend.get("selection") is not None:
             keys.setdefault("event_time", dict(IN_ORDER))
+
         explode = keys.get("explode") or {}
         negatives = keys.get("negatives") or {}
-        is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {
-            *explode
-        }
-        if "label" in keys or not (is_made or keys.get("labels")):
+        explode_makes_label = not {"positive_in", "positive_at", "label_after"}.isdisjoint(explode)
+        has_other_label = explode_makes_label or negatives.get("draw") or keys.get("labels")
+        if "label" in keys or not has_other_label:
             keys["label"] = {"column": "label", **keys.get("label", {})}
         return keys
 
