@@ -99,7 +99,9 @@ class _Estimator(BaseEstimator):
     def _predict(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
         values = self.model_.predict(self._feature_table(X, reset=False)).astype(np.float64)
-        for row in np.flatnonzero(np.isnan(values))[:1]:
+        invalid_rows = np.flatnonzero(np.isnan(values))
+        if len(invalid_rows):
+            row = invalid_rows[0]
             raise ValueError(
                 f"row {row} of X has an invalid value; the DataWarning gives the reason"
             )
@@ -109,6 +111,7 @@ class _Estimator(BaseEstimator):
         seed = self.random_state
         if not isinstance(seed, int | np.integer):
             seed = check_random_state(seed).randint(2**31 - 1)
+
         keys: dict[str, Any] = {
             "loss": self._loss,
             "dim": self.dim,
@@ -116,9 +119,11 @@ class _Estimator(BaseEstimator):
             "seed": seed,
         }
         keys = {key: value for key, value in keys.items() if value is not None}
-        self._weighted = _WEIGHT in table.column_names
         keys.update(self.settings or {})
-        if self._weighted and isinstance(weight := keys.get("weight", {}), dict):
+
+        self._weighted = _WEIGHT in table.column_names
+        weight = keys.get("weight", {})
+        if self._weighted and isinstance(weight, dict):
             keys["weight"] = {"column": _WEIGHT, **weight}
         return trilith.Model(
             self.kind, label=_LABEL, features=self.features, time=self.time, **keys
@@ -129,10 +134,12 @@ class _Estimator(BaseEstimator):
         fitted = self.__sklearn_is_fitted__()
         if y is None:
             raise ValueError("training requires y to be passed, but the target y is None")
+
         table = self._feature_table(X, reset=not fitted)
         y = check_array(column_or_1d(y, warn=True), ensure_2d=False, dtype=None, input_name="y")
         check_consistent_length(table, y)
         table = table.append_column(_LABEL, pa.array(self._validate_labels(y, classes)))
+
         if sample_weight is None:
             if not (fitted and self._weighted):
                 return table
@@ -158,6 +165,7 @@ class _Estimator(BaseEstimator):
                 X = np.array(X, dtype=object)
             X = validate_data(self, X, reset=reset, dtype=None, ensure_all_finite="allow-nan")
             frame = Frame({str(i): column for i, column in enumerate(X.T)})
+
         unnamed = [f"x{i}" for i in range(self.n_features_in_)]
         names = list(getattr(self, "feature_names_in_", unnamed))
         return frame.table(frame.names).rename_columns(names)
@@ -231,19 +239,22 @@ class Classifier(ClassifierMixin, _Estimator):
     def _validate_labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
         check_classification_targets(y)
         if not self.__sklearn_is_fitted__():
-            found = np.unique(y if classes is None else classes)
-            if len(found) > 2:
+            distinct = np.unique(y if classes is None else classes)
+            if len(distinct) > 2:
                 raise ValueError(
-                    f"Only binary classification is supported. Found {len(found)} classes; "
+                    f"Only binary classification is supported. Found {len(distinct)} classes; "
                     "wrap the classifier in sklearn.multiclass.OneVsRestClassifier."
                 )
-            if len(found) < 2:
+            if len(distinct) < 2:
                 raise ValueError(
                     "y has only one class; train on both, or pass both to partial_fit as `classes`"
                 )
-            self.classes_: NDArray[Any] = found
-        for given in (y, () if classes is None else classes):
-            if unknown := set(np.unique(given).tolist()) - set(self.classes_.tolist()):
+            self.classes_: NDArray[Any] = distinct
+
+        to_check = [y] if classes is None else [y, classes]
+        for labels in to_check:
+            unknown = set(np.unique(labels).tolist()) - set(self.classes_.tolist())
+            if unknown:
                 raise ValueError(
                     f"class {unknown.pop()!r} is not one of the model's, {self.classes_.tolist()}"
                 )

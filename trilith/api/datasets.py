@@ -39,6 +39,7 @@ def synthetic_clicks(days: int = 30, *, seed: int = 0) -> pa.Table:
         raise SpecError(f"days must be an integer of at least 1; found {days!r}")
     if not hasattr(seed, "__index__") or not 0 <= seed < 1 << 63:
         raise SpecError(f"seed must be an integer from 0 to 2**63 - 1; found {seed!r}")
+
     spec = ClickStreamSpec(
         records=10_000 * int(days),
         seed=int(seed),
@@ -60,10 +61,12 @@ def synthetic_clicks(days: int = 30, *, seed: int = 0) -> pa.Table:
             position=0.0,
         ),
     )
+
     source = SyntheticClicks(spec)
     with progress_line():
         batches = [chunk.columns for chunk in source.read(source.partitions()[0], 0)]
     table = pa.Table.from_batches(batches).select(list(_COLUMNS)).rename_columns(_COLUMNS)
+
     # Number the users and items in the order of their first appearance.
     ids = {
         name: table[name].combine_chunks().dictionary_encode().indices.cast(pa.int64())

@@ -36,15 +36,18 @@ class FileData:
 
     def __init__(self, path: str, keys: Keys, folder: Path) -> None:
         path = url_or_path(path, Path.cwd())
-        given = keys["source"]
-        options = {key: given.get(key) for key in ("delimiter", "header", "columns", "encoding")}
+        configured = keys["source"]
+        options = {
+            key: configured.get(key) for key in ("delimiter", "header", "columns", "encoding")
+        }
         inferred: Keys = {}
         self._first: Any = None
-        if given.get("format") in (None, *FORMATS):
-            sample = sample_data(path, FormatOptions(given.get("format"), **options))
+        if configured.get("format") in (None, *FORMATS):
+            sample = sample_data(path, FormatOptions(configured.get("format"), **options))
             inferred = sample.source
             self._first = sample.records
-        self._section = {**inferred, **given, "path": path}
+
+        self._section = {**inferred, **configured, "path": path}
         self._keys = keys
         self._folder = folder
 
@@ -61,6 +64,7 @@ class FileData:
             )
             file = JobDataFile(job, self._section["path"])
             first = next(file.reader(file.columns()).read(file.file, 0)).columns
+
         names = first.schema.names
         file_format = FILE_FORMATS.get(self._section["format"])
         keys = infer_kinds(
@@ -71,6 +75,7 @@ class FileData:
             earlier=earlier,
             are_texts=file_format is None or not file_format.has_types,
         )
+
         # Some formats imply a time column. Put it in the keys, so that it also applies to later data in other formats.
         time = model_definition(self._load_job(keys)).get("event_time")
         keys = keys if time is None else {**keys, "event_time": time}
@@ -86,8 +91,8 @@ class FileData:
 
     def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
         """Return warnings about the first records of the files."""
-        own = self._load_job(job.document.root)
-        return collect_data_warnings(own, spec.examples, source, workers=spec.train.workers)
+        file_job = self._load_job(job.document.root)
+        return collect_data_warnings(file_job, spec.examples, source, workers=spec.train.workers)
 
     def open_for_prediction(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int

@@ -7,7 +7,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
 
@@ -51,14 +51,24 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
 
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
-_FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
+_FIRST_RECORDS = 1_000
+_MOST_REVISIONS = 10
 _INFERRED = ("features", "pairs", "bandit")
 _MEMORY_CHECK_CALLS = 256
+# After this many single records, their IDs are compared with the imported ones.
 _MATCHED_RECORDS = 100
 # The verdict reports any unchecked extra pass, and partial_fit also warns after this many.
 _RISKY_PASSES = 3
 
 _NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
+
+
+class _UnfinishedTable(NamedTuple):
+    """The table of a training call that raised. Repeating the call resumes it."""
+
+    partition: str
+    suffix: str  # of the partition's name
+    passes: int  # the number of passes to reach
 
 
 class Fitted:
@@ -72,9 +82,11 @@ class Fitted:
         self.keys = keys
         self.job = job
         self.engine = engine
+
         # Whether a column of choose() varied among the candidates, or else was in the context.
         self.varies: Keys = {}
         self._undecided = unassigned_bandit_columns(given, keys["features"])
+
         label = engine.spec.examples.label
         reader = engine.spec.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
@@ -83,13 +95,13 @@ class Fitted:
             from trilith.api.inline.served_inputs import ServedInputs
 
             self._served = ServedInputs(packed_column_name(reader.inputs), len(reader.inputs))
+
         self._single: SingleRecords | None = None
         engine.ledger.warn = warn
         self.single_calls = 0
         self._warned = set[str]()
         self._checked_uses: set[tuple[str, ...]] = set()
-        # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
-        self._unfinished: tuple[str, str, int] | None = None
+        self._unfinished: _UnfinishedTable | None = None
 
     @classmethod
     def create_untrained(
@@ -103,32 +115,40 @@ class Fitted:
 
             with suppress(TrilithError):  # planning reports it
                 earlier = saved_model.find_model(url_or_path(path, folder), None).keys
+
         # A column keeps its role in an earlier bandit, whose weights depend on it.
         bandit = earlier.get("bandit") or {}
-        for entry in earlier["features"] if bandit else ():
-            is_attribute = entry["name"] in (bandit.get("attributes") or ())
-            varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
+        if bandit:
+            for entry in earlier["features"]:
+                is_attribute = entry["name"] in (bandit.get("attributes") or ())
+                varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
         keys = opened.keys_with_feature_kinds(varies, earlier)
+
         init_from = None
         if keys.get("init_from"):
             require_keys({"init_from": keys["init_from"]}, "Model")
             init_from = resolve_init_section(job_from_keys(with_in_memory_source(keys), folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
-        if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":
+
+        pairs = earlier.get("pairs")
+        if pairs and given.get("pairs", "auto") == "auto":
             # If the earlier model's pairs do not suit this one, planning reports the difference.
             with suppress(TrilithError):
                 opened.plan(job_from_keys(with_in_memory_source(keys | {"pairs": pairs}), folder))
                 keys = keys | {"pairs": pairs}
+
         job = job_from_keys(with_in_memory_source(keys), folder)
         plan = opened.plan(job)
         if FROM_ONE in plan.examples.encodings.values():
             warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
+
         if init_from is None:
             engine = Engine(plan.with_pinned_encoders(), SystemClock())
         else:
             from trilith.engine.storing import warm_start_engine
 
             engine = warm_start_engine(plan, init_from, SystemClock(), warn)
+
         fitted = cls(keys, job, engine, given)
         fitted._first_records = []
         fitted.varies = varies
@@ -173,41 +193,38 @@ class Fitted:
     def learn_one(self, record: Keys) -> Fitted:
         """Train on a record. Return this model, or a retrained one if its first records show other features."""
         if not self.single_calls:
-            require_compatible(self.job.document, "Model.learn_one", SpecError)
-            self._check_settings("Model.learn_one", "DataFrame")
-            for warning in self.engine.spec.warnings:
-                self._warn_once(warning)
-        label = (examples := self.engine.spec.examples).label
+            self._check_single_records()
+        examples = self.engine.spec.examples
         events = self.engine.spec.task.outside_events
         if events is not None and self.label not in record:
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
             TableData([record], self._given, self.job.document.folder).check_label(events, unread)
+
         fitted = self
         records = self._first_records
         guesses = self.guesses
         contradicted = guesses.contradicted_columns(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
-        # A label of -1 or a string may be the first to show its column's encoding.
-        value = None if records is None or examples.encodings else record.get(self.label)
-        is_coded = isinstance(value, str) or str(value) in ("-1", "-1.0")
-        is_coded &= not (label.loss.of_numbers or getattr(label, "positive_if", None))
-        is_due = is_coded or (records and (contradicted or is_last))
-        if records is not None and is_due and guesses.revisions < _MOST_REVISIONS:
-            guesses.revisions += 1
-            with suppress(TrilithError):  # the features then stay, and warn_contradicted() warns
-                fitted = self._revise_features(records, record, is_new=is_coded)
-                fitted.guesses.ids -= contradicted & guesses.ids
-                contradicted = set()
+        if records is not None and guesses.revisions < _MOST_REVISIONS:
+            shows_encoding = self._shows_label_encoding(record)
+            if shows_encoding or (records and (contradicted or is_last)):
+                guesses.revisions += 1
+                with suppress(
+                    TrilithError
+                ):  # the features then stay, and warn_contradicted() warns
+                    fitted = self._revise_features(records, record, is_new=shows_encoding)
+                    fitted.guesses.ids -= contradicted & guesses.ids
+                    contradicted = set()
         if contradicted:
             guesses.warn_contradicted(contradicted)
+
         fitted.single_calls += 1
-        if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
+        if fitted.single_calls.bit_count() == 1:  # at powers of two, because these checks are slow
             fitted.check_metrics()
-            floats = {name: [value] for name, value in record.items() if isinstance(value, float)}
-            for note in check_rounded_ids(fitted.engine.spec.examples.features, pa.table(floats)):
-                warn(note)
+            fitted.check_record_ids(record)
         if not fitted.single_calls % _MEMORY_CHECK_CALLS:
             fitted.check_memory()
+
         if self._served:
             record |= {
                 name: column[0].as_py()
@@ -220,6 +237,28 @@ class Fitted:
                 fitted.check_import(TableData(records, self._given, self.job.document.folder))
             fitted._first_records = None if is_last else records  # noqa: SLF001
         return fitted
+
+    def _check_single_records(self) -> None:
+        """Raise SpecError if the model cannot train on single records, and warn of ignored settings."""
+        require_compatible(self.job.document, "Model.learn_one", SpecError)
+        self._check_settings("Model.learn_one", "DataFrame")
+        for warning in self.engine.spec.warnings:
+            self._warn_once(warning)
+
+    def _shows_label_encoding(self, record: Keys) -> bool:
+        """Return whether a binary label is -1 or a string, and the first to show its column's encoding."""
+        examples = self.engine.spec.examples
+        label = examples.label
+        if examples.encodings or label.loss.of_numbers or getattr(label, "positive_if", None):
+            return False
+        value = record.get(self.label)
+        return isinstance(value, str) or str(value) in ("-1", "-1.0")
+
+    def check_record_ids(self, record: Keys) -> None:
+        """Warn if a record has IDs that were rounded to floats."""
+        floats = {name: [value] for name, value in record.items() if isinstance(value, float)}
+        for note in check_rounded_ids(self.engine.spec.examples.features, pa.table(floats)):
+            warn(note)
 
     def _revise_features(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
@@ -239,13 +278,18 @@ class Fitted:
     def record_column_roles(self, context: Keys, candidates: list[Keys]) -> None:
         """Record where choose() gets each column, and warn if the model has trained on it in another role."""
         for name, column in self._undecided.items():
-            values = (repr(candidate.get(column)) for candidate in candidates)
-            if column not in self.varies and (column in context or len({*values}) > 1):
-                self.varies[column] = varies = column not in context
-                is_attribute = name in self.keys["bandit"].get("attributes", ())
-                if self._first_records != [] and varies != is_attribute:
-                    role = "describing the item" if is_attribute else "context"
-                    warn(f"{name} was inferred as {role}; list the bandit's `attributes` instead")
+            if column in self.varies:
+                continue
+            varies = column not in context
+            if varies and len({repr(candidate.get(column)) for candidate in candidates}) < 2:
+                continue  # equal values do not show the column's role
+
+            self.varies[column] = varies
+            is_attribute = name in self.keys["bandit"].get("attributes", ())
+            has_trained = self._first_records != []
+            if has_trained and varies != is_attribute:
+                role = "describing the item" if is_attribute else "context"
+                warn(f"{name} was inferred as {role}; list the bandit's `attributes` instead")
 
     def _served_inputs_column(self, frame: Frame) -> dict[str, Column]:
         """Return the column with the inputs that a feed has served for some records, if they have request IDs."""
@@ -253,11 +297,8 @@ class Fitted:
         if not self._served or not {*names} <= {*frame.names} or self._served.column in frame.names:
             return {}
         table = frame.table(names)
-        return {
-            self._served.column: self._served.lookup(
-                *(to_simplest_type(table[name].combine_chunks()) for name in names)
-            )
-        }
+        requests, items = (to_simplest_type(table[name].combine_chunks()) for name in names)
+        return {self._served.column: self._served.lookup(requests, items)}
 
     def _check_settings(self, *uses: str) -> None:
         """Warn once of each ignored setting. The deployment keys of a loaded job are not reported."""
@@ -317,16 +358,23 @@ class Fitted:
     def _table_as_source(self, data: TableData, suffix: str) -> tuple[Source, int]:
         """Return a table as a source, with the number of passes to reach."""
         engine = self.engine
-        (earlier, its_suffix, its_passes) = self._unfinished or ("", "", 0)
-        source = data.source(self.job, engine.spec, its_suffix) if earlier else None
-        if source is None or source.partitions()[0] != earlier:
+        unfinished = self._unfinished
+        source = None
+        resumed_passes = 0
+        if unfinished is not None:
+            repeated = data.source(self.job, engine.spec, unfinished.suffix)
+            if repeated.partitions()[0] == unfinished.partition:
+                source = repeated
+                suffix = unfinished.suffix
+                resumed_passes = unfinished.passes
+        if source is None:
             source = data.source(self.job, engine.spec, suffix)
-            its_suffix = suffix
-            its_passes = 0
-        [name], length = source.partitions(), stream_offset_count(self.job, data.frame.rows)
+
+        [name] = source.partitions()
+        length = stream_offset_count(self.job, data.frame.rows)
         passes = engine.tables.restore_offsets(name, length, engine.spec.train.passes)
-        self._unfinished = name, its_suffix, its_passes or passes
-        return source, its_passes or passes
+        self._unfinished = _UnfinishedTable(name, suffix, resumed_passes or passes)
+        return source, self._unfinished.passes
 
     def _train(
         self, data: TableData | FileData, interrupt: Callable[[], None], *, is_first: bool
@@ -339,63 +387,96 @@ class Fitted:
             if is_first:
                 raise RecordsError("the data has no rows")
             return
-        unfinished = self._unfinished
-        is_resumed = False
-        is_few = not is_first and rows is not None and rows < FEW_ROWS
-        passes = spec.train.passes
-        records = engine.shards[0].trained.records
-        uses = {"DataFrame": rows, "short DataFrame": rows and rows < FIRST_REPLAY}
-        self._check_settings(*filter(uses.get, uses))
+
+        uses = ["DataFrame"] if rows else []
+        if rows and rows < FIRST_REPLAY:
+            uses.append("short DataFrame")
+        self._check_settings(*uses)
         self._first_records = None
+
+        records = engine.shards[0].trained.records
         if isinstance(data, TableData):
-            self.guesses.warn_contradicted(
-                self.guesses.contradicted_columns(data.fractional_parts(self.guesses.ids))
-            )
-            for name, column in self._served_inputs_column(data.frame).items():
-                data.frame.add(name, column)
+            self._prepare_table(data)
+            unfinished = self._unfinished
+            # A small table may equal an earlier one by chance, so a suffix makes it count as new.
+            is_few = not is_first and data.frame.rows < FEW_ROWS
             source, passes = self._table_as_source(data, f"-{records}" if is_few else "")
             is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, spec)
+            passes = spec.train.passes
+            is_resumed = False
+
         self.check_import(data)
         notes = data.notes(self.job, spec, source) if is_first else ()
         for note in (*spec.warnings, *notes):
             self._warn_once(note)
-        before, reasons = ledger.examples, ledger.quarantine.reasons
-        counted = replace(ledger.counters)
+
+        examples_before = ledger.examples
+        skipped_before = ledger.quarantine.reasons
+        retimed_before = ledger.counters.retimed
+        late_before = ledger.counters.late
         began_us = engine.event_ts_us
-        unchecked = ledger.metrics.unchecked
-        with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
+        unchecked_before = ledger.metrics.unchecked
+        with one_blas_thread(), progress_line(lambda: ledger.examples - examples_before) as show:
 
             def between_batches() -> None:
                 interrupt()
                 show()
 
             engine.train(source, between_batches, passes=passes, checks_first=not is_first)
-        skipped = Counter(ledger.quarantine.reasons) - Counter(reasons)
-        for reason, count in limit_reason_counts(skipped):
-            subject = "1 record was" if count == 1 else f"{count:,} records were"
-            warn(f"{subject} skipped: {reason}")
-        delay_us = (spec.train.delay and spec.train.delay.delay_us) or 0
-        is_short = 0 < engine.event_ts_us - began_us < delay_us
+
+        _warn_of_skipped(Counter(ledger.quarantine.reasons) - Counter(skipped_before))
+        is_short = self._is_shorter_than_delay(engine.event_ts_us - began_us)
         self.check_metrics(ignores_delay=is_short and not is_resumed)
-        metrics = ledger.metrics
-        has_repeated = metrics.unchecked > unchecked and spec.train.early_stopping and not is_first
-        if has_repeated and metrics.unchecked >= _RISKY_PASSES * metrics.totals().examples:
-            self._warn_once(f"the model may be overfitted: {OVERFITTED}")
+        if ledger.metrics.unchecked > unchecked_before and not is_first:
+            self._check_repeated_passes()
         self.check_memory()
-        if new := ledger.counters.retimed - counted.retimed:
-            warn(
-                "1 record is far ahead in time, and was given its neighbors' time"
-                if new == 1
-                else f"{new:,} records are far ahead in time, and were given their neighbors' time"
-            )
-        if new := ledger.counters.late - counted.late:
-            how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
-            subject = "1 example is" if new == 1 else f"{new:,} examples are"
-            warn(f"{subject} older than examples that were trained on before{how}")
+        _warn_of_retimed(ledger.counters.retimed - retimed_before)
+        _warn_of_late(ledger.counters.late - late_before, is_file=rows is None)
         if engine.shards[0].trained.records == records and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
                 "max_examples"
             )
+
+    def _prepare_table(self, data: TableData) -> None:
+        """Warn if a table contradicts the inferred features, and add the inputs that a feed has served."""
+        fractions = data.fractional_parts(self.guesses.ids)
+        self.guesses.warn_contradicted(self.guesses.contradicted_columns(fractions))
+        for name, column in self._served_inputs_column(data.frame).items():
+            data.frame.add(name, column)
+
+    def _is_shorter_than_delay(self, span_us: int) -> bool:
+        delay = self.engine.spec.train.delay
+        if delay is None or delay.delay_us is None:
+            return False
+        return 0 < span_us < delay.delay_us
+
+    def _check_repeated_passes(self) -> None:
+        """Warn once if the model has made many passes that early stopping could not check."""
+        if not self.engine.spec.train.early_stopping:
+            return
+        metrics = self.engine.ledger.metrics
+        if metrics.unchecked >= _RISKY_PASSES * metrics.totals().examples:
+            self._warn_once(f"the model may be overfitted: {OVERFITTED}")
+
+
+def _warn_of_skipped(skipped: Counter[str]) -> None:
+    for reason, count in limit_reason_counts(skipped):
+        subject = "1 record was" if count == 1 else f"{count:,} records were"
+        warn(f"{subject} skipped: {reason}")
+
+
+def _warn_of_retimed(count: int) -> None:
+    if count == 1:
+        warn("1 record is far ahead in time, and was given its neighbors' time")
+    elif count:
+        warn(f"{count:,} records are far ahead in time, and were given their neighbors' time")
+
+
+def _warn_of_late(count: int, *, is_file: bool) -> None:
+    if count:
+        how = "; to sort a file, pass source={'order_by': COLUMN}" if is_file else ""
+        subject = "1 example is" if count == 1 else f"{count:,} examples are"
+        warn(f"{subject} older than examples that were trained on before{how}")

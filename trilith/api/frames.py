@@ -32,7 +32,8 @@ def to_plain_value(value: Any) -> Any:
     if kind in _PLAIN:
         return value
     if kind is float:
-        return value if value == value else None
+        return value if value == value else None  # only NaN differs from itself
+
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, np.timedelta64):
@@ -54,12 +55,15 @@ class Frame:
         self._columns = dict(pairs)
         self._counts = Counter(name for name, _ in pairs)
         self._converted: dict[str, Any] = {}
+
         lengths = {name: _column_length(name, column) for name, column in pairs}
         self.rows = next(iter(lengths.values()), 0)
-        for name in (name for name, length in lengths.items() if length != self.rows):
-            raise RecordsError(
-                f"column {name} has {lengths[name]:,} values, but the first column has {self.rows:,}"
-            )
+        for name, length in lengths.items():
+            if length != self.rows:
+                raise RecordsError(
+                    f"column {name} has {length:,} values, but the first column has {self.rows:,}"
+                )
+
         self.names = [*self._columns]
         if _is_instance_if_imported(data, "pandas", "DataFrame"):
             # A named index, such as the time, can be used as a column but is no feature by default.
@@ -68,20 +72,31 @@ class Frame:
 
     def add(self, name: str, values: Any) -> None:
         """Add or replace the label. A column with the name of a Series in `values` is no feature by default."""
-        if getattr(values, "shape", ())[1:] == (1,) and is_table(values):
+        has_one_column = getattr(values, "shape", ())[1:] == (1,)
+        if has_one_column and is_table(values):
             [(_, values)] = _named_columns(values)
+
         origin = str(getattr(values, "name", name))
-        self.names = [name for name in self.names if name != origin]
+        self.names = [column for column in self.names if column != origin]
         if _column_length(name, values) != self.rows:
             raise RecordsError(f"y has {len(values):,} values, but the data has {self.rows:,} rows")
-        self._columns[name], self._counts[name] = values, 1
+        self._columns[name] = values
+        self._counts[name] = 1
 
     def table(self, names: Iterable[str]) -> pa.Table:
         """Return the columns that have these names or contain them as members ("user.id")."""
-        wanted = {name[:at] for name in names for at, sign in enumerate(f"{name}.") if sign == "."}
-        found = self._columns.keys() & wanted
-        ordered = self._columns if len(found) > 1 else found  # looking up one column needs no scan
-        columns = {name: self._arrow_column(name) for name in ordered if name in found}
+        wanted = set()
+        for name in names:
+            wanted.add(name)
+            while "." in name:
+                name = name.rpartition(".")[0]
+                wanted.add(name)
+
+        present = self._columns.keys() & wanted
+        ordered = (
+            self._columns if len(present) > 1 else present
+        )  # looking up one column needs no scan
+        columns = {name: self._arrow_column(name) for name in ordered if name in present}
         return pa.table(columns or {"nothing": pa.nulls(self.rows)})
 
     def _arrow_column(self, name: str) -> Any:
@@ -103,13 +118,10 @@ def _named_columns(data: Any) -> Iterable[tuple[Any, Any]]:
         return list(data.to_dict().items())
     if isinstance(data, np.ndarray) and data.dtype.names:
         return [(name, data[name]) for name in data.dtype.names]
-    if (
-        _is_arrow(data)
-        and not _is_instance_if_imported(data, "pandas", "Series")
-        and not _is_instance_if_imported(data, "polars", "Series")
-    ):
+    if _is_arrow(data) and not _is_series(data):
         table = pa.table(data)
         return list(zip(table.column_names, table.columns, strict=True))
+
     records = list(data) if isinstance(data, Iterable) else [data]
     if not all(isinstance(record, Mapping) for record in records):
         raise RecordsError(f"found {type(data).__name__}, which has no named columns; {_ACCEPTED}")
@@ -126,13 +138,13 @@ def _column_length(name: str, column: Any) -> int:
 
 
 def _as_arrow(name: str, column: Any) -> Any:
-    found = _try_arrow_conversion(column)
-    if found is None or _needs_plain_values(found.type):
+    array = _try_arrow_conversion(column)
+    if array is None or _needs_plain_values(array.type):
         from trilith.ingest.events_service.python_records import values_to_column
 
         values = column.to_pylist() if hasattr(column, "to_pylist") else column
         return values_to_column(name, [to_plain_value(value) for value in values])
-    return found
+    return array
 
 
 def _needs_plain_values(kind: Any) -> bool:
@@ -150,23 +162,29 @@ def _try_arrow_conversion(column: Any) -> Any:
         return None if str(column.dtype) in ("Object", "Int128", "UInt128") else column.to_arrow()
     if isinstance(column, np.ndarray) and column.ndim == 2:
         column = column[:, 0] if column.shape[1] == 1 else list(column)
+
     is_typed = str(getattr(column, "dtype", "object")).lower() != "object"
     try:
-        found: Any = pa.array(column, from_pandas=True)
+        array: Any = pa.array(column, from_pandas=True)
     except (pa.ArrowException, OverflowError, TypeError, ValueError):
         return None
+
     # Among Python objects, Arrow silently turns booleans into floats and numbers into times.
-    is_doubtful = pa.types.is_floating(found.type) or pa.types.is_temporal(found.type)
-    return found if is_typed or not is_doubtful else None
+    is_doubtful = pa.types.is_floating(array.type) or pa.types.is_temporal(array.type)
+    return array if is_typed or not is_doubtful else None
+
+
+def _is_series(data: object) -> bool:
+    return any(_is_instance_if_imported(data, module, "Series") for module in ("pandas", "polars"))
 
 
 def _is_arrow(data: object) -> bool:
-    return hasattr(data, "__arrow_c_stream__") or _is_instance_if_imported(
-        data, "polars", "LazyFrame"
-    )
+    is_lazy = _is_instance_if_imported(data, "polars", "LazyFrame")
+    return is_lazy or hasattr(data, "__arrow_c_stream__")
 
 
 def _is_instance_if_imported(data: object, module: str, *names: str) -> bool:
+    """Return whether `data` has one of a module's classes. It cannot if the module was never imported."""
     return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))
 
 

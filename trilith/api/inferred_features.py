@@ -5,9 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 import pyarrow.types as pt
 
+from trilith.api.column_kinds import (
+    ColumnKinds,
+    earlier_kinds,
+    exclusion_reason,
+    infer_column_kinds,
+)
 from trilith.api.errors import warn
 from trilith.api.model_keys import as_section, is_recommender
 from trilith.base.errors import SpecError
@@ -20,20 +25,14 @@ from trilith.model.columns.numbers import parse_numbers
 from trilith.model.labeling.labels import binary_labels
 from trilith.model.loss import LOSSES
 from trilith.tools.init.columns import ColumnProfile
-from trilith.tools.init.event_time import parse_times
-from trilith.tools.init.features import (
-    UNSURE,
-    exclusion_reason_by_name,
-    infer_feature,
-    infer_features,
-    kind_from_type,
-)
 from trilith.tools.init.pairs import select_feature_crosses
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.api.model_keys import Keys
+    from trilith.base.arrays import F64
+    from trilith.model.columns.arrow import Column
 
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
@@ -58,115 +57,263 @@ def infer_kinds(
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
     `pairs: auto` is replaced by the pairs that the data suggests. A bandit gets `attributes`; see Fitted.varies.
-    names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
-    earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
-    """
-    explode = keys.get("explode") or {}
-    lists = explode.get("columns") or {}
-    lists = lists if isinstance(lists, dict) else dict(zip(lists, lists, strict=True))
-    entries = keys.get("features")
-    are_listed = entries is not None
-    if entries is None:
-        used = {*_non_feature_columns(keys), *lists.values()} - {*lists}
-        entries = [{"name": name} for name in dict.fromkeys([*names, *lists]) if name not in used]
-    if is_recommender(keys) and keys["event_time"] == IN_ORDER:
-        for name in names:
-            if (column := column_of(name)) is not None and pt.is_timestamp(column.type):
-                warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
-    label = (keys.get("labels") or [keys.get("label") or {}])[0]
-    labels = column_of(label.get("column", ""))
-    target = None if labels is None or lists else parse_numbers(labels).values
-    if target is not None and np.isnan(target).all():  # words, such as yes and no
-        target = binary_labels(labels)[0]
-    others: list[Keys] = [
-        {**entry, "name": None, "column": None} for entry in entries if len(entry) > 1
-    ]
-    named = {*_strings_in([others, keys | dict.fromkeys(_ANY_KIND)])}
-    counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
-    # Other models, such as a PyTorch module or a bandit, give each feature a role.
-    may_add = (
-        not keys.get("bandit")
-        and as_section(keys.get("model"), "kind").get("kind") in _ANY_FEATURES
-    )
-    bounded = as_section(keys.get("pairs"), "kind").get("boundaries") or ()
-    taken = {*names, *(entry.get("name") for entry in entries)}
-    numbers: list[Keys] = []
-    found = []
-    notes = dict[str, list[str]]()
-    blanks = set[str]()
-    for entry in entries:
-        name = entry.get("column") or entry.get("name")
-        if "kind" not in entry and name in (keys.get("computed") or ()):
-            raise SpecError(
-                f"{name} is computed, so its kind is unknown; give it, as in features={{{name!r}: 'numeric'}}"
-            )
-        column = column_of(lists.get(name, name)) if "kind" not in entry else None
-        if column is not None and name in lists and is_list(column.type):
-            column = column.flatten()
-        # Other settings, such as a cross or a ttl, may rely on the kind of the column's type.
-        is_used = bool(keys.get("init_from")) or name in named
-        guess: Keys = {"kind": "categorical"}
-        if column is not None:
-            if not are_listed and (
-                why := _exclusion_reason(name, column, is_used or len(entries) == 1)
-            ):
-                warn(f"{name} is not used, unless `features` lists it: {why}")
-                continue
-            is_fixed = is_used or bool(entry.keys() - {"name", "column"})
-            is_free = may_add and not is_fixed and name not in bounded
-            guesses, note = _infer_column_kinds(
-                name, column, taken if is_free else None, target, are_texts, is_fixed
-            )
-            if earlier and len(entry) == 1 and (kept := _earlier_kinds(name, earlier)):
-                guesses = kept
-                note = ""
-            guess = guesses[0]
-            numbers += [number for number in guesses[1:] if number not in numbers]
-            if name not in counted:
-                notes.setdefault(note, []).append(name)
-            if guesses[-1]["kind"] == "numeric" and pt.is_string(to_simplest_type(column).type):
-                blanks.update(ColumnProfile(name, column).missing_markers)
-        if keys.get("bandit") and name == "position" and column is not None:
-            guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
-        found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
-        if "column" not in entry and escape_ranges(str(name)) != name and name in names:
-            found[-1] |= {"name": escape_ranges(name), "column": name}
-    found += numbers
-    for note in filter(None, notes):
-        warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
-    if not found:
-        raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
-    if any("kind" not in entry for entry in entries) and (intercept := intercept_feature(found)):
-        found.append(intercept)
-    if undecided := unassigned_bandit_columns(keys, found):
-        from trilith.tools.init.exploration import is_item_attribute
 
-        columns = {entry["name"]: entry.get("column") or entry["name"] for entry in found}
-        items: Any = None if lists else column_of(columns.get(keys["bandit"].get("item"), ""))
-        for name, source in undecided.items():
-            values = None if items is None or source in varies else column_of(source)
-            is_own = values is not None and is_item_attribute(
-                ColumnProfile(name, values), ColumnProfile("item", items)
-            )
-            if varies.get(source, is_own or source in lists):
-                attributes = [*keys["bandit"].get("attributes", ()), name]
-                keys = {**keys, "bandit": {**keys["bandit"], "attributes": attributes}}
+    names: The data's columns.
+    earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
+    are_texts: Whether the data stores numbers as strings, as a CSV file does.
+    """
+    entries = _feature_entries(keys, names)
+    _warn_of_unused_times(keys, names, column_of)
+
+    label = _first_label(keys)
+    labels = column_of(label.get("column", ""))
+    # The rows of exploded lists do not line up with the labels.
+    target = None if labels is None or _exploded_lists(keys) else _label_numbers(labels)
+
+    inference = _KindInference(keys, entries, names, column_of, target, earlier, are_texts)
+    features = inference.infer()
+    keys = _with_bandit_attributes(keys, features, column_of, varies)
+
     if keys.get("pairs") == "auto":
         if target is not None and not LOSSES[label.get("loss", "logistic")].of_numbers:
             target = binary_labels(labels, label.get("positive_if"))[0]
-        keys = {**keys, "pairs": select_feature_crosses(found, column_of, target)}
-    return {**({"missing": [*sorted(blanks), *USUAL]} if blanks else {}), **keys, "features": found}
+        keys = {**keys, "pairs": select_feature_crosses(features, column_of, target)}
+    if inference.missing_markers:  # the user's own `missing` takes precedence
+        keys = {"missing": [*sorted(inference.missing_markers), *USUAL], **keys}
+    return {**keys, "features": features}
+
+
+class _KindInference:
+    """Completes the entries of `features`. The arguments are those of infer_kinds(), and the labels as numbers."""
+
+    def __init__(
+        self,
+        keys: Keys,
+        entries: list[Keys],
+        names: Sequence[str],
+        column_of: ColumnOf,
+        target: F64 | None,
+        earlier: Keys | None,
+        are_texts: bool,
+    ) -> None:
+        self._keys = keys
+        self._entries = entries
+        self._names = names
+        self._column_of = column_of
+        self._target = target
+        self._earlier = earlier
+        self._are_texts = are_texts
+
+        self._referenced_names = _referenced_names(keys, entries)
+        self._taken_names = {*names, *(entry.get("name") for entry in entries)}
+
+        # The numeric features of columns that are used both as an ID and as a number.
+        self._second_features: list[Keys] = []
+        self._columns_by_warning: dict[str, list[str]] = {}
+        # The strings that stand for a missing value in numeric columns.
+        self.missing_markers: set[str] = set()
+
+    def infer(self) -> list[Keys]:
+        """Return the complete features, and warn about doubtful kinds. Raises SpecError."""
+        completed = [self._complete(entry) for entry in self._entries]
+        features = [entry for entry in completed if entry is not None] + self._second_features
+
+        for warning, columns in self._columns_by_warning.items():
+            warn(f"{', '.join(columns)}: {warning}; to choose, list the kinds in `features`")
+        if not features:
+            raise SpecError(
+                "the data has no column to use as a feature; add one, or pass `features`"
+            )
+
+        if any("kind" not in entry for entry in self._entries):
+            intercept = intercept_feature(features)
+            if intercept:
+                features.append(intercept)
+        return features
+
+    def _complete(self, entry: Keys) -> Keys | None:
+        """Return an entry with its kind, or None if its column is no feature."""
+        name: Any = entry.get("column") or entry.get("name")  # not validated yet
+        inferred = {} if "kind" in entry else self._infer_settings(name, entry)
+        if inferred is None:
+            return None
+
+        feature = {"name": entry.get("name"), **inferred, **entry}
+        looks_like_range = escape_ranges(str(name)) != name
+        if looks_like_range and "column" not in entry and name in self._names:
+            feature |= {"name": escape_ranges(name), "column": name}
+        return feature
+
+    def _infer_settings(self, name: str, entry: Keys) -> Keys | None:
+        """Return the kind and related settings for the column `name`, or None if it is no feature."""
+        column = self._read_column(name)
+        if column is None:
+            return {"kind": "categorical"}
+
+        if self._keys.get("features") is None:
+            is_needed = self._is_relied_on(name) or len(self._entries) == 1
+            reason = exclusion_reason(name, column, is_needed=is_needed)
+            if reason:
+                warn(f"{name} is not used, unless `features` lists it: {reason}")
+                return None
+
+        kinds = self._choose_kinds(name, entry, column)
+        self._record(name, column, kinds)
+
+        settings = kinds.entries[0]
+        if self._keys.get("bandit") and name == "position" and pt.is_integer(column.type):
+            settings["in_requests"] = 0
+        return settings
+
+    def _read_column(self, name: str) -> Any:
+        """Return some values of a column, or None if the data lacks it. Exploded lists give their elements."""
+        if name in (self._keys.get("computed") or ()):
+            raise SpecError(
+                f"{name} is computed, so its kind is unknown; give it, as in features={{{name!r}: 'numeric'}}"
+            )
+
+        lists = _exploded_lists(self._keys)
+        column = self._column_of(lists.get(name, name))
+        if column is not None and name in lists and is_list(column.type):
+            return column.flatten()
+        return column
+
+    def _choose_kinds(self, name: str, entry: Keys, column: Any) -> ColumnKinds:
+        has_settings = bool(entry.keys() - {"name", "column"})
+        is_fixed = has_settings or self._is_relied_on(name)
+        may_add = not is_fixed and _accepts_second_feature(self._keys, name)
+        taken = self._taken_names if may_add else None
+        kinds = infer_column_kinds(
+            name, column, taken, self._target, are_texts=self._are_texts, is_fixed=is_fixed
+        )
+
+        has_only_name = len(entry) == 1
+        if self._earlier and has_only_name:
+            return earlier_kinds(name, self._earlier) or kinds
+        return kinds
+
+    def _is_relied_on(self, name: str) -> bool:
+        """Return whether another setting, such as a cross, may rely on the kind of the column's type."""
+        return bool(self._keys.get("init_from")) or name in self._referenced_names
+
+    def _record(self, name: str, column: Any, kinds: ColumnKinds) -> None:
+        """Collect a column's second features, its warning and its markers of missing numbers."""
+        for entry in kinds.entries[1:]:
+            if entry not in self._second_features:
+                self._second_features.append(entry)
+
+        # The features in statistics.of must be IDs, so their kind is not in doubt.
+        counted = as_section(self._keys.get("statistics"), "kind").get("of") or ()
+        if name not in counted and kinds.warning:
+            self._columns_by_warning.setdefault(kinds.warning, []).append(name)
+
+        has_number = kinds.entries[-1]["kind"] == "numeric"
+        if has_number and pt.is_string(to_simplest_type(column).type):
+            self.missing_markers.update(ColumnProfile(name, column).missing_markers)
+
+
+def _exploded_lists(keys: Keys) -> dict[str, str]:
+    """Map each column that `explode` creates to the list column that it comes from."""
+    explode = keys.get("explode") or {}
+    lists = explode.get("columns") or {}
+    return lists if isinstance(lists, dict) else {name: name for name in lists}
+
+
+def _feature_entries(keys: Keys, names: Sequence[str]) -> list[Keys]:
+    """Return the listed features, or else an entry for each column that has no other role."""
+    listed: list[Keys] | None = keys.get("features")
+    if listed is not None:
+        return listed
+
+    lists = _exploded_lists(keys)
+    used = {*_non_feature_columns(keys), *lists.values()} - {*lists}
+    return [{"name": name} for name in dict.fromkeys([*names, *lists]) if name not in used]
+
+
+def _warn_of_unused_times(keys: Keys, names: Sequence[str], column_of: ColumnOf) -> None:
+    if is_recommender(keys) and keys["event_time"] == IN_ORDER:
+        for name in names:
+            column = column_of(name)
+            if column is not None and pt.is_timestamp(column.type):
+                warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
+
+
+def _first_label(keys: Keys) -> Keys:
+    label: Keys | None = keys["labels"][0] if keys.get("labels") else keys.get("label")
+    return label or {}
+
+
+def _label_numbers(labels: Column) -> F64:
+    numbers = parse_numbers(labels).values
+    are_words = np.isnan(numbers).all()  # such as yes and no
+    return binary_labels(labels)[0] if are_words else numbers
+
+
+def _referenced_names(keys: Keys, entries: list[Keys]) -> set[str]:
+    """Return all strings in the settings that may refer to a feature and rely on its kind."""
+    feature_settings = [
+        {**entry, "name": None, "column": None} for entry in entries if len(entry) > 1
+    ]
+    other_settings = {key: value for key, value in keys.items() if key not in _ANY_KIND}
+    return set(_strings_in([feature_settings, other_settings]))
+
+
+def _accepts_second_feature(keys: Keys, name: str) -> bool:
+    """Return whether a column may be used both as an ID and as a number."""
+    # Other models, such as a PyTorch module or a bandit, give each feature a role.
+    model_kind = as_section(keys.get("model"), "kind").get("kind")
+    if keys.get("bandit") or model_kind not in _ANY_FEATURES:
+        return False
+    bounded = as_section(keys.get("pairs"), "kind").get("boundaries") or ()
+    return name not in bounded
+
+
+def _with_bandit_attributes(
+    keys: Keys, features: list[Keys], column_of: ColumnOf, varies: Keys
+) -> Keys:
+    """Return the keys with `bandit.attributes`, the features that describe the item, if a bandit lists none."""
+    undecided = unassigned_bandit_columns(keys, features)
+    if not undecided:
+        return keys
+
+    from trilith.tools.init.exploration import is_item_attribute
+
+    lists = _exploded_lists(keys)
+    columns = {entry["name"]: entry.get("column") or entry["name"] for entry in features}
+    item_column = columns.get(keys["bandit"].get("item"), "")
+    items = None if lists else column_of(item_column)
+
+    def describes_item(name: str, column: str) -> bool:
+        if column in varies:
+            return bool(varies[column])
+        if items is None:
+            return column in lists
+        values = column_of(column)
+        if values is None:
+            return False
+        return is_item_attribute(ColumnProfile(name, values), ColumnProfile("item", items))
+
+    attributes = [name for name, column in undecided.items() if describes_item(name, column)]
+    if not attributes:
+        return keys
+    return {**keys, "bandit": {**keys["bandit"], "attributes": attributes}}
 
 
 def unassigned_bandit_columns(given: Keys, features: list[Keys]) -> dict[str, str]:
     """Return the columns, by feature, that a bandit without `attributes` can take as context or attributes."""
     bandit = given.get("bandit") or {}
-    return {
-        entry["name"]: entry.get("column") or entry["name"]
-        for entry in (features if bandit and "attributes" not in bandit else ())
-        if entry["name"] != bandit.get("item") and not entry["kind"].startswith(("hour_", "day_"))
-        if all(entry.get(key) is None for key in ("in_requests", "attribute_of", "of"))
-    }
+    if not bandit or "attributes" in bandit:
+        return {}
+
+    columns = {}
+    for entry in features:
+        if entry["name"] == bandit.get("item"):
+            continue
+        is_time = entry["kind"].startswith(("hour_", "day_"))
+        has_role = any(entry.get(key) is not None for key in ("in_requests", "attribute_of", "of"))
+        if not (is_time or has_role):
+            columns[entry["name"]] = entry.get("column") or entry["name"]
+    return columns
 
 
 class InferenceChecker:
@@ -186,12 +333,12 @@ class InferenceChecker:
     def contradicted_columns(self, record: Keys) -> set[str]:
         """Return the columns that are new, or that have a fraction but were taken for IDs."""
         self.names = self.names or {*record, *self._used}
-        found = record.keys() - self.names if self._takes_all else set()
+        contradicted = record.keys() - self.names if self._takes_all else set()
         for name in self.ids:
             value = record.get(name)
             if type(value) not in _ID_TYPES and isinstance(value, _FLOATS) and value % 1 > 0:
-                found.add(name)
-        return found
+                contradicted.add(name)
+        return contradicted
 
     def warn_contradicted(self, names: set[str]) -> None:
         """Warn about contradicted columns, once for each feature and once for all new columns."""
@@ -207,87 +354,26 @@ def _strings_in(setting: Any) -> Iterator[str]:
     """Yield the string values of a nested setting."""
     if isinstance(setting, str):
         yield setting
-    elif isinstance(setting, dict | list):
-        for item in setting.values() if isinstance(setting, dict) else setting:
+    elif isinstance(setting, dict):
+        yield from _strings_in(list(setting.values()))
+    elif isinstance(setting, list):
+        for item in setting:
             yield from _strings_in(item)
-
-
-def _exclusion_reason(name: str, column: Any, is_needed: bool) -> str | None:
-    is_time = pt.is_timestamp(column.type)
-    if not (is_time or is_needed) and kind_from_type(column) == ({"kind": "categorical"}, False):
-        head = ColumnProfile(name, column.drop_null()[:1_000])
-        # Large IDs look like times too. A single number counts as one only under a name such as `ts`.
-        times = parse_times(
-            ColumnProfile(name, pa.array(head.values[:1], pa.string()))
-        ) and parse_times(head)
-        is_time = bool(
-            times and not head.is_id and (times.has_calendar_dates or head.numbers is None)
-        )
-    if is_time:
-        return f"it holds times; if they are the event times, pass time={name!r}"
-    return None if is_needed else exclusion_reason_by_name(name)
-
-
-def _earlier_kinds(name: str, earlier: Keys) -> list[Keys]:
-    """Return an earlier model's plain ID or number of this name, followed by its other numbers of that column."""
-    settings = {"name", "kind", "column", "transform", "number_format", "ignore_invalid"}
-    plain = {
-        entry["name"]: entry
-        for entry in earlier["features"]
-        if entry.keys() <= settings and entry.get("column", entry["name"]) == name
-    }
-    if name not in plain:
-        return []
-    return [plain.pop(name), *(entry for entry in plain.values() if entry["kind"] == "numeric")]
-
-
-def _infer_column_kinds(
-    name: str, column: Any, taken: set[str] | None, labels: Any, are_texts: bool, is_fixed: bool
-) -> tuple[list[Keys], str]:
-    """Return the kinds that `trilith init` infers, or in doubt that of the column's type, and a warning or "".
-
-    taken: The names that a second feature must avoid, or None if the column can have only one.
-    """
-    typed, is_decided = kind_from_type(column)
-    if is_decided or (
-        (profile := ColumnProfile(name, column)).is_id and typed["kind"] != "numeric"
-    ):
-        return [typed], ""
-    feature = infer_feature(profile)
-    if taken is not None:
-        may_recur = typed["kind"] != "numeric"
-        feature, *second = infer_features(
-            profile, taken, labels if may_recur else None, may_recur=may_recur
-        )
-        # Digits that a table stores as strings are IDs.
-        if second and (
-            are_texts or profile.is_typed_number or parse_numbers(column).unreadable is not None
-        ):
-            second[0].entry.pop("transform", None)
-            return [{"kind": "categorical"}, second[0].entry], ""
-    settings = ("kind", "size", "separator", "weights", "number_format")
-    guess = {key: value for key, value in feature.entry.items() if key in settings}
-    if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
-        numbers = parse_numbers(column)
-        # A bad cell explains why a table stores numbers as strings.
-        if not are_texts and numbers.unreadable is None:
-            is_fixed = True
-        elif (np.modf(numbers.values)[0] % 1 > 0).any():
-            return [guess], ""
-    if feature.reason.endswith(UNSURE) or (is_fixed and guess != typed):
-        other = guess["kind"] if guess != typed else "categorical"
-        is_flag = len(profile.values) <= 2 and other != "numeric"
-        return [typed], "" if is_flag else f"treated as {typed['kind']}, but may be {other}"
-    return [guess], "" if guess == typed else f"inferred as {guess['kind']} from the name or values"
 
 
 def _non_feature_columns(keys: Keys) -> Iterator[Any]:
     """Yield the columns that have another role than that of a feature."""
     sections = [keys.get(name) for name in ("label", "weight", "event_time")]
-    unique = keys["source"].get("unique")
+    sections += keys.get("labels") or ()
+    sections.append(as_section(keys["source"].get("unique"), "column"))
+    for section in sections:
+        if section:
+            yield section.get("column")
+            yield section.get("known_at")
+
     explode = keys.get("explode") or {}
-    for section in (*sections, *(keys.get("labels") or ()), as_section(unique, "column")):
-        yield from ((section or {}).get(key) for key in ("column", "known_at"))
-    yield from (*map(explode.get, ("positive_in", "positive_at")), keys["source"].get("order_by"))
+    yield explode.get("positive_in")
+    yield explode.get("positive_at")
+    yield keys["source"].get("order_by")
     yield from as_section(keys.get("statistics"), "kind").get("mean") or ()
     yield keys.get("train", {}).get("metrics", {}).get("impression")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.stream import Positions
 
 
 def as_input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
@@ -35,22 +36,29 @@ def as_input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
 
 def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
     """Return the plan of a job whose source is replaced by a table or a path."""
-    own = keys.get("source") or {}
-    if own:
+    section = keys.get("source") or {}
+    if section:
         # The job's own format may imply the label and the time.
         implied = model_definition(job_from_keys(keys, folder, "job"))
         keys = {key: implied[key] for key in ("event_time", "label") if key in implied} | keys
+
+    # Data in another format takes only the source's keys that apply to every format.
     kept = ("lateness", "unique", "order_by", "shuffle")
-    is_same = (
+    has_same_format = (
         isinstance(data, str | os.PathLike)
-        and Path(data).suffix == Path(own.get("path", "")).suffix
+        and Path(data).suffix == Path(section.get("path", "")).suffix
     )
-    keys = {**keys, "source": {key: value for key, value in own.items() if is_same or key in kept}}
+    keys = {
+        **keys,
+        "source": {key: value for key, value in section.items() if has_same_format or key in kept},
+    }
+
     opened = as_input_data(data, keys, folder)
     job = job_from_keys(with_in_memory_source(keys), folder, "job")
     plan = opened.plan(job)
     if not isinstance(opened, TableData):
         return plan
+
     source = opened.source(job, plan)
     if _needs_shuffle(job, plan, source, stream_offset_count(job, opened.frame.rows)):
         opened.shuffles = True
@@ -63,8 +71,11 @@ def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bo
     from trilith.ingest.sources.ordering.order_check import check_order
 
     rule = shuffle_rule(job, plan)
-    if rule is not None and (stored := _newest_checkpoint(plan)):
-        rule = shuffle_rule(job, replace(plan, recipe=stored_recipe(stored[1].description, job)))
+    stored = None if rule is None else _newest_checkpoint(plan)
+    if stored is not None:
+        _, manifest = stored
+        rule = shuffle_rule(job, replace(plan, recipe=stored_recipe(manifest.description, job)))
+
     if rule is None or rule.is_forced:
         return rule is not None
     return check_order(table.read, table.partitions(), rule.columns, rule.slate, length).is_ordered
@@ -86,9 +97,12 @@ def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     from trilith.ps.store.records.retired import load_retired_offsets
 
     stored = _newest_checkpoint(plan)
-    positions = load_retired_offsets(stored[0], stored[1].positions) if stored else {}
+    positions: Positions = {}
+    if stored is not None:
+        location, manifest = stored
+        positions = load_retired_offsets(location, manifest.positions)
+
     [name] = plan.source.partitions()
-    passes = job.settings.train.passes + passes_done(
-        positions, name, stream_offset_count(job, rows)
-    )
+    done = passes_done(positions, name, stream_offset_count(job, rows))
+    passes = job.settings.train.passes + done
     return replace(plan, train=replace(plan.train, passes=passes))

@@ -106,13 +106,14 @@ class Job:
             )
             notify = _warn_about_settings(plan)
             stack.enter_context(limit_blas_threads(plan))
+
             prepare = partial(warm_up, plan, duty="training")
-            wanted = ResumeSpec(accepts_change=accept_change)
+            resume = ResumeSpec(accepts_change=accept_change)
             with LocalRun(
                 plan,
                 clock=SystemClock(),
                 serve=False,
-                resume_from=wanted,
+                resume_from=resume,
                 notify=notify,
                 prepare=prepare,
             ) as run:
@@ -120,6 +121,7 @@ class Job:
                     warn("training is paused; it continues after ps-admin resume training")
                 progress = run.run()
                 self._model = _model_factory(run)
+
         if events is not None and progress.examples == progress.examples_before:
             warn(
                 "nothing was trained: the events are empty, or the store has already read this file"
@@ -140,14 +142,14 @@ class Job:
         """
         with _temporary_event_log(events) as folder:
             job = self._load_and_validate(folder)
-            given = None
+            writer = None
             if events is not None and folder is not None:
-                given = IterableEvents(events, folder, SystemClock())
+                writer = IterableEvents(events, folder, SystemClock())
             with progress_line():
                 plan = resolve_plan(job, follow=True)
                 notify = _warn_about_settings(plan)
-                wanted = ResumeSpec(accepts_change=accept_change)
-                loop = Loop(plan, given, actions=plan.actions, say=notify, resume_from=wanted)
+                resume = ResumeSpec(accepts_change=accept_change)
+                loop = Loop(plan, writer, actions=plan.actions, say=notify, resume_from=resume)
             with limit_blas_threads(plan), loop:
                 yield loop
 
@@ -157,13 +159,13 @@ class Job:
             return resolve_plan(self._load_and_validate(None))
         if not is_table(events) and not isinstance(events, str | os.PathLike):
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
-            given = IterableEvents(islice(events, limit), folder / "given", SystemClock())
-            with closing(given):
-                given.write()
+            writer = IterableEvents(islice(events, limit), folder / "given", SystemClock())
+            with closing(writer):
+                writer.write()
             job = self._load_and_validate(folder / "given")
             plan = resolve_plan(job)
-            plan = replace(plan, source=given.with_stable_name(plan.source), open_source=None)
-            return with_another_pass(plan, job, given.records)
+            plan = replace(plan, source=writer.with_stable_name(plan.source), open_source=None)
+            return with_another_pass(plan, job, writer.records)
         return plan_for_data(events, *self._read_job_keys())
 
     def _read_job_keys(self) -> tuple[dict[str, Any], Path]:
@@ -201,6 +203,7 @@ def _model_factory(run: LocalRun) -> Callable[[], Model]:
     plan = run.coordinator.plan
     if plan.store is not None:
         return partial(load, plan.store.url)
+
     leaders = [
         cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.by_shard().items())
     ]

@@ -38,19 +38,21 @@ def load(
         checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
         allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
     """
-    found = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
-    loaded = job_from_keys(found.keys, found.folder, os.fspath(path))
+    saved = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
+    loaded = job_from_keys(saved.keys, saved.folder, os.fspath(path))
     if not allow_code:
         saved_model.reject_custom_code(loaded)
-    which = None if checkpoint is None else str(checkpoint)
-    stored = open_checkpoint(build_spec(loaded), found.store, which, notify_reader)
+
+    version = None if checkpoint is None else str(checkpoint)
+    stored = open_checkpoint(build_spec(loaded), saved.store, version, notify_reader)
     engine = restore_engine(stored, SystemClock())
-    if "://" not in found.store:
-        engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))
-    keys = _keys_without_source(found.keys)
+    if "://" not in saved.store:
+        engine.ids.values.update(saved_folder.read_ids(Path(saved.store).parent))
+
+    keys = _keys_without_source(saved.keys)
     model = Model.__new__(Model)
     model.__setstate__(
-        {"given": keys, "folder": found.folder, "model": None, "services": found.services}
+        {"given": keys, "folder": saved.folder, "model": None, "services": saved.services}
     )
     model._fitted = Fitted(keys, loaded, engine, keys)  # noqa: SLF001
     return model

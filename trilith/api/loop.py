@@ -73,15 +73,17 @@ class Loop(Client):
             self._run.start_servers()
             if given is not None:
                 given.write_in_background()
+
             events_at = self._run.events_address
-            own = plan.serve
+
+            events = None
+            if plan.events is not None and events_at is not None:
+                events = events_address(plan.events, events_at)
             super().__init__(
                 self._run.addresses,
-                None
-                if plan.events is None or events_at is None
-                else events_address(plan.events, events_at),
-                token=pick_internal_token(own.tokens),
-                tls=internal_client_tls(own.tls),
+                events,
+                token=pick_internal_token(plan.serve.tokens),
+                tls=internal_client_tls(plan.serve.tls),
                 actions=actions,
                 clock=clock,
             )

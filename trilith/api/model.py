@@ -176,7 +176,9 @@ class Model:
         reader, chunks = self._open_for_prediction(data, engine)
         with one_blas_thread(), progress_line():
             values, rejected = predict_chunks(engine, reader, chunks)
-        for row, reason in list(rejected.items())[:1]:
+
+        if rejected:
+            row, reason = next(iter(rejected.items()))
             warn(f"{len(rejected):,} rows cannot be predicted and get NaN; row {row}: {reason}")
         return values if values.shape[1] > 1 else values[:, 0]
 
@@ -188,8 +190,8 @@ class Model:
         self._check_can_predict()
         with self._lock:  # @_with_lock would add a measurable call
             fitted = self._fitted or self._new_model([_to_record(x)])
-            found = fitted.single_record_runner.predict(_to_record(x))
-        return dict(zip(fitted.heads, found, strict=True)) if fitted.heads else found[0]
+            predictions = fitted.single_record_runner.predict(_to_record(x))
+        return dict(zip(fitted.heads, predictions, strict=True)) if fitted.heads else predictions[0]
 
     @_with_lock
     def choose(
@@ -231,6 +233,7 @@ class Model:
         records = [*map(_to_record, candidates)]
         if not records:
             raise RecordsError("there are no candidates to choose from; pass at least one")
+
         fitted = self._fitted or self._cached_untrained_model(
             [shared | record for record in records]
         )
@@ -287,6 +290,7 @@ class Model:
             raise SpecError("recommend takes one user; call it once for each user")
         else:
             context = {} if user is None else {recommender.user_column(): to_plain_value(user)}
+
         request = build_recommend_request(
             context,
             k,
@@ -348,7 +352,8 @@ class Model:
             >>> model.get_items("desk")
             [Item(item='desk', state='withdrawn', attributes={'price': 89.5})]
         """
-        if not (records := as_records(items)):
+        records = as_records(items)
+        if not records:
             return
         if not is_recommender(self._given):
             self._require_engine("update_items")
@@ -426,6 +431,7 @@ class Model:
                 f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
                 f"are {', '.join(known) or 'none'}"
             )
+
         table, unknown = engine.ids.embeddings(
             known[feature], engine.spec.make_model().leading_zeros
         )
@@ -533,8 +539,13 @@ class Model:
         }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        self._given, self._folder, self._fitted = state["given"], state["folder"], None
-        self._services, self._lock, self._varies = state.get("services", ""), threading.RLock(), {}
+        self._given = state["given"]
+        self._folder = state["folder"]
+        self._fitted = None
+        self._services = state.get("services", "")
+        self._lock = threading.RLock()
+        self._varies = {}
+
         if state["model"] is not None:
             from trilith.api.inline import saving
 
@@ -557,20 +568,20 @@ class Model:
                 self._open_data(data, None, self._job_keys, shuffle=False), is_first=True
             )
 
-    def _require_fitted(self, wanted: str) -> Fitted:
+    def _require_fitted(self, method: str) -> Fitted:
         """Return the trained model, after it has trained on any buffered records. Raises NotFittedError."""
         if self._fitted is None:
             raise NotFittedError(
-                f"{wanted} needs a trained model; call fit, partial_fit or learn_one"
+                f"{method} needs a trained model; call fit, partial_fit or learn_one"
             )
         self._fitted.flushed_engine()
         return self._fitted
 
-    def _require_recommender(self, wanted: str) -> InlineRecommender:
-        return self._require_fitted(wanted).recommender
+    def _require_recommender(self, method: str) -> InlineRecommender:
+        return self._require_fitted(method).recommender
 
-    def _require_engine(self, wanted: str) -> Engine:
-        return self._require_fitted(wanted).engine
+    def _require_engine(self, method: str) -> Engine:
+        return self._require_fitted(method).engine
 
     def _check_can_predict(self) -> None:
         # Reading the compatibility table for each record would be too slow.
@@ -581,10 +592,10 @@ class Model:
         if y is not None and not (self._given.get("label") or self._given.get("labels")):
             require_keys(self._given, "argument y")
 
-    def _build_report(self, wanted: str) -> ModelReport:
+    def _build_report(self, method: str) -> ModelReport:
         from trilith.api.model_report import ModelReport
 
-        fitted = self._require_fitted(wanted)
+        fitted = self._require_fitted(method)
         if fitted.single_calls:
             fitted.check_metrics()
         return ModelReport(fitted.engine)
@@ -596,6 +607,7 @@ class Model:
             opened.shuffles = shuffle and keys["source"].get("shuffle") is not False
         elif not shuffle:
             opened.keep_order()
+
         if isinstance(y, str):
             raise SpecError(f"y takes the labels themselves; pass label={y!r} to Model instead")
         if y is not None:
@@ -637,6 +649,7 @@ def _to_record(x: Any) -> dict[str, Any]:
                 break
         else:
             return x.copy()
+
     if not hasattr(x, "items"):
         raise RecordsError(
             f"a record must be a mapping such as {{'user': 7}}; found {type(x).__name__}"

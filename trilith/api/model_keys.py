@@ -45,6 +45,7 @@ def to_json_types(value: Any) -> Any:
         return f"{value.total_seconds():f}s"
     if isinstance(value, date):
         return value.isoformat()
+
     if callable(value):
         name = f"{value.__module__}:{getattr(value, '__qualname__', '<unnamed>')}"
         if "<" in name:
@@ -53,6 +54,7 @@ def to_json_types(value: Any) -> Any:
                 "a module"
             )
         return name
+
     if value is not None and not isinstance(value, str | int | float):
         raise SpecError(f"a setting cannot be of type {type(value).__name__}: {value!r}")
     return value
@@ -73,45 +75,52 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
     kind, label, time, features, others = to_json_types([kind, label, time, features, others])
     if kind is None:
         kind = task_type({**others, "model": None}).default_kind
+
     keys: Keys = {"job": "model", "source": {}, "model": as_section(kind, "kind")}
     if time is not None:
         keys["event_time"] = as_section(time, "column")
-    if label is not None:
-        keys["labels" if isinstance(label, list) else "label"] = (
-            [as_section(entry, "column") for entry in label]
-            if isinstance(label, list)
-            else as_section(label, "column")
-        )
+    if isinstance(label, list):
+        keys["labels"] = [as_section(entry, "column") for entry in label]
+    elif label is not None:
+        keys["label"] = as_section(label, "column")
     if features is not None:
         keys["features"] = _feature_entries(features)
-    options: Any = MODELS.get(str(keys["model"].get("kind")))
+
+    section_of = _sections_of_arguments(keys["model"].get("kind"))
+    takes_context = task_type(others | keys).takes_context
+    context = _feature_entries(others.pop("context", ())) if takes_context else []
+    for name, value in others.items():
+        require_keys({name: True}, "Model")
+        if name not in section_of:
+            raise SpecError(
+                f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, section_of)}; "
+                "`trilith job reference` lists the keys"
+            )
+
+        if name == "weight" and isinstance(value, str):
+            value = {"column": value}
+        section = section_of[name]
+        if section is not None:
+            value = {name: value}
+            name = section
+        are_sections = isinstance(value, dict) and isinstance(keys.get(name), dict)
+        keys[name] = keys[name] | value if are_sections else value
+    return task_type(keys).complete_keys(keys, context)
+
+
+def _sections_of_arguments(kind: object) -> dict[str, str | None]:
+    """Map each keyword argument of a Model to its section in a job file, or to None for a top-level key."""
+    options: Any = MODELS.get(str(kind))
     if options is None:
-        found = keys["model"].get("kind")
-        hint = did_you_mean(str(found), MODELS)
-        raise SpecError(f"there is no model kind {found}{hint}; use one of {', '.join(MODELS)}")
-    homes: dict[str, str | None] = {
+        hint = did_you_mean(str(kind), MODELS)
+        raise SpecError(f"there is no model kind {kind}{hint}; use one of {', '.join(MODELS)}")
+
+    return {
         **dict.fromkeys(declared_keys(TrainSection), "train"),
         **dict.fromkeys(declared_keys(options), "model"),
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(JobSettings.model_fields),
     }
-    takes_context = task_type(others | keys).takes_context
-    context = _feature_entries(others.pop("context", ())) if takes_context else []
-    for name, value in others.items():
-        require_keys({name: True}, "Model")
-        if name not in homes:
-            raise SpecError(
-                f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, homes)}; "
-                "`trilith job reference` lists the keys"
-            )
-        if name == "weight" and isinstance(value, str):
-            value = {"column": value}
-        home = homes[name]
-        if home is not None:
-            name, value = home, {name: value}
-        both = isinstance(value, dict) and isinstance(keys.get(name), dict)
-        keys[name] = keys[name] | value if both else value
-    return task_type(keys).complete_keys(keys, context)
 
 
 def model_kind(keys: Keys) -> str:
@@ -155,6 +164,7 @@ def with_in_memory_source(keys: Keys) -> Keys:
 
 
 def as_section(value: Any, key: str) -> Keys:
+    """Expand a shorthand, such as label="click", into a section with the one `key`."""
     return value if isinstance(value, dict) else {key: value if value is None else str(value)}
 
 

@@ -41,9 +41,10 @@ class ModelReport:
     def history(self) -> pa.Table:
         windows = self._outcome["windows"]
         clock = self._engine.spec.examples.event_time
-        kind: Any
+
+        # The bounds of a window are times, or record numbers if the model has no time column.
         step = 1
-        kind = pa.timestamp("us", "UTC")
+        kind: pa.DataType = pa.timestamp("us", "UTC")
         if isinstance(clock, OffsetClock):
             step = clock.step_us
             kind = pa.int64()
@@ -51,12 +52,13 @@ class ModelReport:
             name: pa.array([window.pop(f"{name}_us") // step for window in windows], kind)
             for name in ("begin", "end")
         }
+
         names = dict.fromkeys(name for window in windows for name in window)
         return pa.table(bounds | {name: [window.get(name) for window in windows] for name in names})
 
     def page(self, settings: Keys) -> str:
         engine = self._engine
-        found = self.metrics()
+        metrics = self.metrics()
         clock = engine.spec.examples.event_time
         run = Run(
             name=engine.spec.name,
@@ -66,6 +68,6 @@ class ModelReport:
             job_text=yaml.safe_dump(settings, sort_keys=False, default_flow_style=None),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
-        shown = {key: found[key] for key in found if key not in _OF_WORKERS}
-        subtitle = f"{model_kind(settings)}, trained on {found['examples']:,} examples"
+        shown = {key: metrics[key] for key in metrics if key not in _OF_WORKERS}
+        subtitle = f"{model_kind(settings)}, trained on {metrics['examples']:,} examples"
         return render_page(build_run_report(run, shown, subtitle=subtitle))

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     from trilith.engine.engine import Engine
     from trilith.job.schema.job_file import LoadedJob
 
-JOB, STORE, IDS = "job.yaml", "store", "ids"
+JOB = "job.yaml"
+STORE = "store"
+IDS = "ids"
 _RECORD = "saved.json"
 
 
@@ -49,63 +51,95 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     services: The job's other keys as YAML, for a folder that has no job file yet.
     """
     file = folder / JOB
-    earlier = file.read_text("utf-8-sig", "replace") if file.is_file() else ""
-    for name in (JOB, STORE, _RECORD) if MARK not in earlier else ():
-        if (folder / name).exists():
-            raise _foreign_file_error(folder / name)
-    previous = "" if earlier == HEADER else earlier
-    source = source_folder(folder, previous)
-    text = render_job_file(_saved_job_keys(engine, job, source), previous, services)
+    existing_text = file.read_text("utf-8-sig", "replace") if file.is_file() else ""
+    if MARK not in existing_text:
+        _check_no_foreign_model(folder)
+
+    previous_job = "" if existing_text == HEADER else existing_text
+    source = source_folder(folder, previous_job)
+    text = render_job_file(_saved_job_keys(engine, job, source), previous_job, services)
+
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
         stage = Path(temporary)
-        own = _unmodified_files(folder)
+        unmodified = _unmodified_files(folder)
         _write_files(engine, job, stage, folder, source)
-        new = _hash_files(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
-        for name, found in _hash_files(folder, new.keys() - own.keys()).items():
-            if found != new.pop(name):
-                raise _foreign_file_error(folder / name)
+        staged = _files_to_install(stage, folder, unmodified)
         # Without a record, a user's file may only look like saved IDs, so none is deleted.
-        deletes = (folder / _RECORD).exists()
-        if not earlier:
+        has_record = (folder / _RECORD).exists()
+
+        if not existing_text:
             file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
-        if text != earlier or JOB in own:
+        if text != existing_text or JOB in unmodified:
             (stage / JOB).write_text(text, encoding="utf-8")
-            if earlier:
+            if existing_text:
                 shutil.copymode(file, stage / JOB)
-            new |= _hash_files(stage, [JOB])
-        _write_file_manifest(folder, stage, [*own.items(), *new.items()])
+            staged |= _hash_files(stage, [JOB])
+        _write_file_manifest(folder, stage, [*unmodified.items(), *staged.items()])
+
         definition = Definition(json.dumps(model_definition(job)), str(folder.absolute()))
         with save_engine_to_store(
             engine, str(folder / STORE), definition, warn, overwrite=overwrite
-        ) as kept:
-            is_edited = previous and JOB not in own
-            if text != earlier and (kept or is_edited):
-                file = Path(
-                    shutil.copy(file, folder / f"job-{_hash_files(folder, [JOB])[JOB]}.yaml")
-                )
-            for name in new:
-                (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                (stage / name).replace(folder / name)
-            # Modules stay, because an earlier checkpoint may need them.
-            for name in [path for path in own if path not in new and path.startswith(f"{IDS}/")]:
-                if deletes:
-                    (folder / name).unlink()
-                del own[name]
-            (folder / IDS).mkdir(exist_ok=True)
-            _write_file_manifest(folder, stage, (own | new).items())
-    if source != DATA_FOLDER and not previous:
+        ) as snapshot:
+            is_edited = previous_job and JOB not in unmodified
+            if text != existing_text and (snapshot or is_edited):
+                backup = folder / f"job-{_hash_files(folder, [JOB])[JOB]}.yaml"
+                file = Path(shutil.copy(file, backup))
+            _install_files(stage, folder, staged, unmodified, deletes_old_ids=has_record)
+
+    if source != DATA_FOLDER and not previous_job:
         warn(
             f"{folder / DATA_FOLDER} has other files, so the saved job trains on those that you add to "
             f"{folder / source}"
         )
-    if kept:
+    if snapshot:
         warn(
             f"{folder} had newer training that this model lacks, which is kept as a snapshot; open it with "
-            f"trilith.load({str(file)!r}, checkpoint={kept!r}). To keep none, pass overwrite=True"
+            f"trilith.load({str(file)!r}, checkpoint={snapshot!r}). To keep none, pass overwrite=True"
         )
     elif file.name != JOB:
         warn(f"{folder / JOB} now has this model's settings; its previous version is in {file}")
+
+
+def _check_no_foreign_model(folder: Path) -> None:
+    """Raise SpecError if a folder that save() has not claimed has one of its main files."""
+    for name in (JOB, STORE, _RECORD):
+        if (folder / name).exists():
+            raise _foreign_file_error(folder / name)
+
+
+def _files_to_install(stage: Path, folder: Path, unmodified: dict[str, str]) -> dict[str, str]:
+    """Return the hashes of the staged files, except those that the user already has. Raises SpecError if they differ."""
+    staged = _hash_files(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
+    for name, digest in _hash_files(folder, staged.keys() - unmodified.keys()).items():
+        if digest != staged.pop(name):
+            raise _foreign_file_error(folder / name)
+    return staged
+
+
+def _install_files(
+    stage: Path,
+    folder: Path,
+    staged: dict[str, str],
+    unmodified: dict[str, str],
+    *,
+    deletes_old_ids: bool,
+) -> None:
+    """Move the staged files into the folder, and record which files now belong to save()."""
+    for name in staged:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (stage / name).replace(folder / name)
+
+    # Only the IDs of removed features are dropped. Modules stay, because an earlier checkpoint may need them.
+    owned = unmodified | staged
+    for name in unmodified:
+        if name not in staged and name.startswith(f"{IDS}/"):
+            if deletes_old_ids:
+                (folder / name).unlink()
+            del owned[name]
+
+    (folder / IDS).mkdir(exist_ok=True)
+    _write_file_manifest(folder, stage, owned.items())
 
 
 def read_ids(folder: Path) -> dict[str, Any]:
@@ -118,8 +152,9 @@ def _unmodified_files(folder: Path) -> dict[str, str]:
     """Return the hashes of the files that save() wrote and nobody has changed, by relative path."""
     with suppress(OSError, ValueError, TypeError):
         listed = json.loads((folder / _RECORD).read_text())
-        found = _hash_files(folder, (name for name, _ in listed if ".." not in Path(name).parts))
-        return {name: digest for name, digest in found.items() if [name, digest] in listed}
+        digests = _hash_files(folder, (name for name, _ in listed if ".." not in Path(name).parts))
+        return {name: digest for name, digest in digests.items() if [name, digest] in listed}
+
     # Release cf08d55 kept no record, so its files follow from the stored definition.
     with suppress(StoreError, SpecError):
         if (folder / STORE).is_dir():
@@ -174,9 +209,11 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
     columns = source_columns(engine.spec.examples, engine.spec.train)
     empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
     pq.write_table(pa.table(empty), staging_path(f"{source}/{EMPTY}"))
+
     engine.ids.flush()
     for name, values in engine.ids.values.items():
         pq.write_table(pa.table({"id": values}), staging_path(_ids_file(name)))
+
     for name in imported_names(job.document.root):
         if name.startswith("__main__:"):
             warn(

@@ -24,7 +24,9 @@ HEADER = f"""\
 #   trilith serve job.yaml    serves the model
 #   trilith train job.yaml    trains it further on Parquet files that you add to data/
 """
-EMPTY, _PREFIX = "empty.parquet", "new-"
+EMPTY = "empty.parquet"
+# The folder for new data gets this prefix until its name is free: data, new-data, new-new-data.
+_PREFIX = "new-"
 # The sections that follow a loaded model to another folder. Two jobs cannot share a feedback loop.
 _SERVICES = ("serve", "guard", "cluster", "admin", "status_page", "tracing", "store", "train")
 _PATH_KEYS = ("file", "cert", "key", "client_ca")
@@ -50,26 +52,41 @@ def render_job_file(keys: Keys, earlier: str, services: str) -> str:
     old = _parse_sections(earlier or services)
     others = runtime_keys(old)
     merged = dict(keys)
+
+    # An earlier file keeps its own source, so only the model's keys of that section are updated.
     if earlier and ("source" in old or "join" in old):
         source = merged.pop("source")
-        if own := {key: source[key] for key in source if key not in ("format", "path")}:
-            merged["source"] = own
+        model_keys = {key: source[key] for key in source if key not in ("format", "path")}
+        if model_keys:
+            merged["source"] = model_keys
+
     for name, value in others.items():
         is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
         merged[name] = value | merged[name] if is_shared else value
+
+    # If no value changes, keep the earlier text with the user's comments and layout.
     text = _job_file_header(keys["source"]["path"]) + _dump_yaml(merged)
-    first, second = (yaml.load(document, yaml.BaseLoader) for document in (earlier, text))  # noqa: S506  # only strings
-    return earlier if first == second and earlier.startswith(MARK) else text
+    is_unchanged = _parse_as_strings(earlier) == _parse_as_strings(text)
+    return earlier if is_unchanged and earlier.startswith(MARK) else text
+
+
+def _parse_as_strings(text: str) -> object:
+    return yaml.load(text, yaml.BaseLoader)  # noqa: S506  # this loader builds no objects
 
 
 def source_folder(folder: Path, earlier: str) -> str:
     """Return the name of a saved job's folder for new data. A folder that already has other files is skipped."""
     name = DATA_FOLDER
-    while _job_file_header(name) not in earlier and not (folder / name / EMPTY).exists():
-        if not ((folder / name).is_file() or any((folder / name).glob("[!._]*"))):
-            break
+    while True:
+        path = folder / name
+        is_from_earlier_save = _job_file_header(name) in earlier or (path / EMPTY).exists()
+        if is_from_earlier_save or not _has_visible_files(path):
+            return name
         name = _PREFIX + name
-    return name
+
+
+def _has_visible_files(path: Path) -> bool:
+    return path.is_file() or any(path.glob("[!._]*"))
 
 
 def _job_file_header(source: str) -> str:
@@ -82,12 +99,16 @@ def read_service_sections(file: Path) -> str:
     kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}
     for name, key in (("serve", "impressions"), ("store", "url")):
         kept.get(name, {}).pop(key, None)
+
+    # Only the source that save() wrote keeps its `follow` key.
     source: Any = old.get("source")
     path = source["path"].value if isinstance(source, dict) and "path" in source else ""
     if str(path).replace(_PREFIX, "") == DATA_FOLDER:
         kept["source"] = {key: source[key] for key in ("follow",) if key in source}
-    for node in (value for section in kept.values() for value in section.values()):
-        _make_paths_absolute(node, file.resolve().parent)
+
+    for section in kept.values():
+        for node in section.values():
+            _make_paths_absolute(node, file.resolve().parent)
     return _dump_yaml(kept)
 
 
@@ -108,9 +129,14 @@ def _parse_sections(text: str) -> Keys:
 
 
 def _make_paths_absolute(node: Any, folder: Path) -> None:
-    for child in node.value if isinstance(node, yaml.SequenceNode) else [node]:
-        for key, path in child.value if isinstance(child, yaml.MappingNode) else ():
-            if key.value in _PATH_KEYS and path.tag.endswith("str") and path.value[:1] not in "$~":
+    """Resolve the paths in a mapping or a list of mappings, unless they start with a variable or with ~."""
+    children = node.value if isinstance(node, yaml.SequenceNode) else [node]
+    for child in children:
+        if not isinstance(child, yaml.MappingNode):
+            continue
+        for key, path in child.value:
+            is_path = key.value in _PATH_KEYS and path.tag.endswith("str")
+            if is_path and path.value and not path.value.startswith(("$", "~")):
                 path.value = str(folder / path.value)
 
 

@@ -41,20 +41,23 @@ def find_model(path: str, job: str | None) -> Found:
     url = url_or_path(path, Path.cwd())
     if job is not None:
         return _model_from_job(load_job(job), url)
+
     if "://" not in url:
-        file = Path(url, JOB) if Path(url).is_dir() else Path(url)
-        if file.is_file():
-            return _model_from_job(load_job(file), None)
+        job_file = Path(url, JOB) if Path(url).is_dir() else Path(url)
+        if job_file.is_file():
+            return _model_from_job(load_job(job_file), None)
         if not Path(url).exists():
             raise SpecError(f"{path} does not exist; pass a saved model, a job file or a store")
+
     with suppress(FileMissingError):
         stored = read_definition(open_location(url))
         # A saved model may have been moved together with its modules.
         is_saved = "://" not in url and Path(url).with_name(IDS).is_dir()
-        return Found(
-            json.loads(stored.text), Path(url).parent if is_saved else Path(stored.folder), url
-        )
-    for file in _job_files_using_store(url):
+        folder = Path(url).parent if is_saved else Path(stored.folder)
+        return Found(json.loads(stored.text), folder, url)
+
+    file = next(_job_files_using_store(url), None)
+    if file is not None:
         return _model_from_job(load_job(file), url)
     raise SpecError(
         f"{path} is not a saved model, or is a store that does not record its model's settings; pass "
@@ -75,9 +78,10 @@ def reject_custom_code(job: LoadedJob) -> None:
 
 
 def _model_from_job(job: LoadedJob, store: str | None) -> Found:
-    if store is None and job.settings.store is None:
-        raise NoStoreError("loading a model")
-    store = store or url_or_path(job.settings.store.url, job.document.folder)  # type: ignore[union-attr]
+    if store is None:
+        if job.settings.store is None:
+            raise NoStoreError("loading a model")
+        store = url_or_path(job.settings.store.url, job.document.folder)
     return Found(
         model_definition(job),
         job.code_folder,
@@ -89,11 +93,16 @@ def _model_from_job(job: LoadedJob, store: str | None) -> Found:
 def _job_files_using_store(store: str) -> Iterator[Path]:
     """Yield the job files near a store, or in the working directory, that name it."""
     above = () if "://" in store else Path(store).resolve().parents[:_FOLDERS_ABOVE]
-    for file in (path for folder in (*above, Path.cwd()) for path in sorted(folder.glob("*.y*ml"))):
-        with suppress(TrilithError):
-            document = read_document(file, os.environ)
-            named = document.value_at(("store", "url"))
-            if isinstance(named, str) and os.path.realpath(
-                url_or_path(named, document.folder)
-            ) == os.path.realpath(store):
+    for folder in (*above, Path.cwd()):
+        for file in sorted(folder.glob("*.y*ml")):
+            if _names_store(file, store):
                 yield file
+
+
+def _names_store(file: Path, store: str) -> bool:
+    with suppress(TrilithError):  # the file may be no job file
+        document = read_document(file, os.environ)
+        url = document.value_at(("store", "url"))
+        if isinstance(url, str):
+            return os.path.realpath(url_or_path(url, document.folder)) == os.path.realpath(store)
+    return False

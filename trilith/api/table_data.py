@@ -48,7 +48,8 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.records import ExampleReader
 
 # If a column's type does not show its feature kind, the kind is inferred from this many evenly spaced slices of rows.
-_SLICES, _SLICE_ROWS = 20, 1_000
+_SLICES = 20
+_SLICE_ROWS = 1_000
 # The possible lengths of a metrics window, in seconds. The shortest is used that splits the data into at most
 # _MOST_WINDOWS windows.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
@@ -104,11 +105,13 @@ class TableData:
         for name in self._omitted_columns(spec, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check_columns(names)
+
         if self.shuffles and (job.settings.event_time is None or shuffle_rule(job, spec)):
             self._order = self._random_order(job, spec)
             if time := resolve_timestamps(job):
                 by_time = _time_order(self._read_column(time.column).take(self._order), time)
                 self._order = self._order[by_time] if len(by_time) else self._order
+
         source = self._build_source(job, [*names, *spec.examples.optional_columns])
         for note in check_rounded_ids(spec.examples.features, source.table):
             warn(note)
@@ -132,9 +135,11 @@ class TableData:
         reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has_column)
         if self.frame.names or self.frame.rows:  # an empty list of records has no columns
             self._check_columns(required_columns(reader, examples))
+
         table = self.frame.table(reader.columns)
-        for name in (name for name in reader.columns if not self._has_column(name)):
-            table = table.append_column(name, pa.nulls(table.num_rows))
+        for name in reader.columns:
+            if not self._has_column(name):
+                table = table.append_column(name, pa.nulls(table.num_rows))
         for note in check_rounded_ids(examples.features, table):
             warn(note)
         return reader, MemorySource(table, reader.columns).read("", 0)
@@ -146,8 +151,10 @@ class TableData:
         """
         table = self.frame.table(names)
         floats = (field.name for field in table.schema if pa.types.is_floating(field.type))
-        found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
-        return dict.fromkeys(self.frame.names) | found
+        fractions = {
+            name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats
+        }
+        return dict.fromkeys(self.frame.names) | fractions
 
     def check_label(self, label: EventWeights, unread: set[str]) -> None:
         """Check whether a feed's table has its label column under a wrong name.
@@ -155,12 +162,16 @@ class TableData:
         unread: The table's columns that the model does not use. If the label column is missing and one of these has a
             similar name, raise SourceSpecError. If none is similar and the table has users, only warn.
         """
-        if label.click is not None and unread and not self._has_column(click := label.click.column):
-            self._check_columns([click] if did_you_mean(click, unread) else [])
-            if self._has_column(label.user) or self._has_column(label.guest or label.user):
-                warn(
-                    f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
-                )
+        if label.click is None or not unread or self._has_column(label.click.column):
+            return
+
+        click = label.click.column
+        if did_you_mean(click, unread):
+            self._check_columns([click])
+        if self._has_column(label.user) or self._has_column(label.guest or label.user):
+            warn(
+                f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
+            )
 
     def _omitted_columns(self, spec: ModelSpec, names: Sequence[str]) -> list[str]:
         """Return the missing columns that are optional for this kind of table. The caller adds them as nulls.
@@ -171,40 +182,61 @@ class TableData:
         examples = spec.examples
         unknown = {*self.frame.names} - {*names}
         label = examples.label
-        weight = examples.weight
-        may = _optional_columns(examples)
+        optional = _optional_columns(examples)
         if isinstance(label, EventWeights) and self._has_column(label.column):
-            users = {label.user, label.guest or label.user}
-            if label.click is not None:
-                self.check_label(label, unread := unknown - {*examples.optional_columns})
-                may |= {*examples.features.columns} - users - {label.column}
-                may |= {*label.columns} if not unread else set()
-            if any(map(self._has_column, users)):
-                may |= users
-            elif any(map(self._has_column, may)):
-                # Accept a table without users as a catalog, unless its items repeat and it has an unknown column. Such
-                # a table is probably a log of events with a misnamed user column.
-                is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
-                may |= {*label.columns} if is_catalog or not unknown else set()
-        owned = (
-            f.columns[0]
-            for f in examples.features.features
-            if f.attribute_of not in (None, examples.features.recommended)
-        )
-        has_profiles = examples.impressions and not unknown and any(map(self._has_column, owned))
-        if has_profiles and not any(map(self._has_column, label.example_columns)):
-            may |= {*examples.features.columns, *label.columns}
-        is_unlabeled = not any(map(self._has_column, label.label_columns))
-        if is_unlabeled and (examples.impressions or may >= {*label.columns}):
-            may.update(spec.train.metrics.group_by, [weight.column] if weight else [])
-        may -= {
+            optional = self._optional_in_events(examples, label, unknown)
+        if not unknown and self._holds_profiles(examples):
+            optional |= {*examples.features.columns, *label.columns}
+
+        is_unlabeled = not self._has_any(label.label_columns)
+        if is_unlabeled and (examples.impressions or optional >= {*label.columns}):
+            optional.update(spec.train.metrics.group_by)
+            if examples.weight:
+                optional.add(examples.weight.column)
+
+        # A feature without a kind needs its column, from which the kind is inferred.
+        optional -= {
             feature["name"] for feature in self._keys.get("features", ()) if "kind" not in feature
         }
         return [
             name
-            for name in sorted(may)
+            for name in sorted(optional)
             if not (self._has_column(name) or did_you_mean(name, unknown))
         ]
+
+    def _optional_in_events(
+        self, examples: ExampleSpec, label: EventWeights, unknown: set[str]
+    ) -> set[str]:
+        """Return the columns that a recommender's table may lack if it has the item column."""
+        optional = _optional_columns(examples)
+        users = {label.user, label.guest or label.user}
+        if label.click is not None:
+            unread = unknown - {*examples.optional_columns}
+            self.check_label(label, unread)
+            optional |= {*examples.features.columns} - users - {label.column}
+            if not unread:
+                optional.update(label.columns)
+
+        if self._has_any(users):
+            optional |= users
+        elif self._has_any(optional):
+            # Accept a table without users as a catalog, unless its items repeat and it has an unknown column. Such
+            # a table is probably a log of events with a misnamed user column.
+            is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
+            if is_catalog or not unknown:
+                optional.update(label.columns)
+        return optional
+
+    def _holds_profiles(self, examples: ExampleSpec) -> bool:
+        """Return whether the table has no examples, but attributes of something other than items, such as users."""
+        if not examples.impressions:
+            return False
+        profile_columns = (
+            feature.columns[0]
+            for feature in examples.features.features
+            if feature.attribute_of not in (None, examples.features.recommended)
+        )
+        return self._has_any(profile_columns) and not self._has_any(examples.label.example_columns)
 
     def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
         table = self.frame.table(names)
@@ -222,12 +254,16 @@ class TableData:
         slate = inferred.column if inferred else job.settings.slate_column
         rule = shuffle_rule(job, spec) if spec.task.events else None
         user = rule.slate if rule and rule.slate != slate else None
-        if (slate := user or slate) is None or not self._has_column(slate):
+        group = user or slate
+        if group is None or not self._has_column(group):
             return order
-        keys = slate_keys(self._read_column(slate), [slate], USUAL_MISSING)
+
+        keys = slate_keys(self._read_column(group), [group], USUAL_MISSING)
         if inferred:
             keys = inferred.starts(keys, rows, rows).view(np.uint64)
-        return np.lexsort((rows if user else order, order[np.unique(keys, return_inverse=True)[1]]))
+        _, group_of_row = np.unique(keys, return_inverse=True)
+        within_group = rows if user else order
+        return np.lexsort((within_group, order[group_of_row]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.drawn_negatives
@@ -241,7 +277,7 @@ class TableData:
         table = self.frame.table([name])
         rows = self.frame.rows
         starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
-        table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
+        table = pa.concat_tables(table.slice(start, _SLICE_ROWS) for start in starts)
         if name in table.column_names and pa.types.is_dictionary(table[name].type):
             return table[name].combine_chunks()  # _read_column() would lose the dictionary type
         return self._read_column(name, table).column(0) if self._has_column(name) else None
@@ -249,12 +285,16 @@ class TableData:
     def _has_column(self, name: str) -> bool:
         return find_column(self.frame.table([name]).schema, name) is not None
 
+    def _has_any(self, names: Iterable[str]) -> bool:
+        return any(self._has_column(name) for name in names)
+
     def _check_columns(self, names: Iterable[str]) -> None:
-        for name in (name for name in names if not self._has_column(name)):
-            raise SourceSpecError(
-                f"the data has no column {name}{did_you_mean(name, self.frame.names)}; there are "
-                f"{', '.join(self.frame.names) or 'none'}"
-            )
+        for name in names:
+            if not self._has_column(name):
+                raise SourceSpecError(
+                    f"the data has no column {name}{did_you_mean(name, self.frame.names)}; there are "
+                    f"{', '.join(self.frame.names) or 'none'}"
+                )
 
 
 def with_metrics_window(
@@ -271,7 +311,10 @@ def with_metrics_window(
         span_s = np.ptp(np.quantile(times[times > 0], [0.01, 0.99])) / 1e6 if times.any() else 0
     else:
         return keys
-    window = next((name for name, s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * s), "30d")
+
+    window = next(
+        (name for name, window_s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * window_s), "30d"
+    )
     # One hour is the default. Do not go below it for real timestamps, because later data may cover a much longer time.
     if window == "1h" or (isinstance(time, EventTimeSpec) and _WINDOWS.get(window, 3_600) < 3_600):
         return keys
@@ -304,10 +347,10 @@ def _order_free_partition_name(table: pa.Table) -> str | None:
         if pa.types.is_nested(column.type):
             return None
         if pa.types.is_floating(column.type):
-            own = np.asarray(column, np.float64).view(np.uint64)
+            values = np.asarray(column, np.float64).view(np.uint64)
         else:
-            own = column_fids(np.uint64(0), to_identifiers(column)[0], USUAL_MISSING)
-        hashes = salted_hash(hashes, own)
+            values = column_fids(np.uint64(0), to_identifiers(column)[0], USUAL_MISSING)
+        hashes = salted_hash(hashes, values)
     is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
     return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
 

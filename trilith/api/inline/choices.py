@@ -29,10 +29,10 @@ class InlineChooser:
     def __init__(self, engine: Engine, serve: ServeSection) -> None:
         spec = engine.predictor.spec
         self._random_share = serve.random_share
-        given = spec, serve.max_candidates, serve.max_ids
+        spec_and_limits = spec, serve.max_candidates, serve.max_ids
         self._engine = engine
-        self._rules = build_query_rules(*given)
-        self._reader = FastPathReader(*given) if FastPathReader.can_read(spec) else None
+        self._rules = build_query_rules(*spec_and_limits)
+        self._reader = FastPathReader(*spec_and_limits) if FastPathReader.can_read(spec) else None
         self._columns = {*self._rules.fields, *self._rules.also, *self._rules.histories}
 
     def choose(
@@ -50,25 +50,30 @@ class InlineChooser:
         request = compact_request(
             self._select_known_columns(context), known if any(known) else candidates
         )
+
         set_slate_options(request, places, explore)
-        named = None if explore is None else request.explore
-        explore = decode_exploration(named, request.places, predictor.default_policy)
-        wanted = SlateRequest(explore, request_id, self._random_share)
+        policy = None if explore is None else request.explore
+        explore = decode_exploration(policy, request.places, predictor.default_policy)
+        slate_request = SlateRequest(explore, request_id, self._random_share)
+
         time = self._engine.spec.examples.event_time
         now_us = self._engine.clock.now_us()
         if isinstance(time, EventTimeSpec) and record_value(context, time.column) is not None:
             now_us = record_time_us(context, time, "predicted")
+
+        # Try the compiled reader first. It leaves unusual requests to read_query().
         features = None
         if self._reader is not None:
             parsed = self._reader.decode(request.SerializeToString())
             if isinstance(parsed, WireRequest):
                 features = self._reader.extract_features(parsed, now_us)
+
         if features is None:
-            found = predictor.predict(read_query(request, self._rules, now_us), wanted)
+            prediction = predictor.predict(read_query(request, self._rules, now_us), slate_request)
         else:
-            found = predictor.predict_from_features(features, wanted)
-        assert found.slate is not None  # noqa: S101  # it was requested
-        return found.slate
+            prediction = predictor.predict_from_features(features, slate_request)
+        assert prediction.slate is not None  # noqa: S101  # it was requested
+        return prediction.slate
 
     def _select_known_columns(self, record: Record) -> Record:
         if record.keys() <= self._columns:

@@ -46,24 +46,33 @@ class PlainPairs:
         counts = features.pair_counts
         assert counts is not None  # noqa: S101  # the caller checks it
         self._steps = steps
-        self._rows = (table := shard.table(counts.table).rows)
+        table = shard.table(counts.table).rows
+        self._rows = table
         self._fids = fids.data
         self._numbers = numbers
+
         inputs = counts.dense_input_slice(numbers)[0]
         self._inputs = inputs.data
         self._unread = np.full_like(inputs, math.nan).data
+
+        # The first kernel turns the IDs in `codes`, and the numbers, into one key per counted feature or pair.
         self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
         codes, arguments = counts.key_arguments(numbers)
         self._codes = codes[0].data
         keys = arguments[-1][0]
         rows = np.ones((len(keys), counts.width), np.float32)
         places = np.arange(len(keys))[None]
+
+        # The amounts that an example adds to each key's row. A negative adds nothing to the last column.
         negative, positive = np.ones((2, *rows.shape), np.float32)
         negative[:, -1] = 0
         self._negative = negative.ravel()
         self._positive = positive.ravel()
         self._keys = keys
-        self._buffers = buffers = [array.copy() for array in scratch()]
+
+        # These calls compute the keys, read their rows, and write the pair counts into `numbers`.
+        buffers = [array.copy() for array in scratch()]
+        self._buffers = buffers
         self._reads = [
             _bind_kernel(write_pair_keys, *arguments),
             _bind_kernel(
@@ -81,6 +90,8 @@ class PlainPairs:
                 counts.prior,
             ),
         ]
+
+        # This call adds the stacked regression's correction to `_logit`.
         self._columns = np.arange(numbers.shape[1])
         self._logit = np.zeros(1, np.float32)
         self._float32: Any = self._logit.data
@@ -88,6 +99,8 @@ class PlainPairs:
         self._stack = _bind_kernel(
             add_terms_holding_gil, numbers, self._columns, weights, self._logit
         )
+
+        # This call adds an example's amounts to the table. `varying` only gives the types of its other arguments.
         fixed = table.arrays, table.layout, table.policies
         varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
@@ -95,8 +108,10 @@ class PlainPairs:
         self._max_rows = counts.max_rows
         self._event_ts_us = -math.inf
         self._now_s = 0
+
         # The regression changes only every few hundred examples, so they are sent to it together.
         self._pending: list[Any] = []
+
         # The latest record that was read, and its results.
         self._given = numbers[0, : counts.first].data
         self._record = b""
@@ -125,29 +140,36 @@ class PlainPairs:
                 bounded = min(max(bounded, 1e-12), 1 - 1e-9)
             float32[0] = self._core_logit = math.log(bounded / (1 - bounded))
             self._stack()
+
             # Round each step to float32, to get exactly the result of model.loss.sigmoid().
-            float32[0] = -abs(logit := float32[0])
+            logit = float32[0]
+            float32[0] = -abs(logit)
             np.exp(self._logit, self._logit)
-            float32[0] = 1 + (decay := float32[0])
+            decay = float32[0]
+            float32[0] = 1 + decay
             float32[0] = (1 if logit >= 0 else decay) / float32[0]
-            self._prediction, self._corrected = prediction, float32[0]
+
+            self._prediction = prediction
+            self._corrected = float32[0]
         return self._corrected
 
     def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
         """Train on the record after the core has, and return the corrected prediction from before that."""
-        found = self.apply_correction(prediction)
+        corrected = self.apply_correction(prediction)
         self._pending.append((self._numbers.tobytes(), self._core_logit, label))
         self._count_record(self._positive if label else self._negative, event_ts_us)
-        return found
+        return corrected
 
     def _count_record(self, amounts: F32, event_ts_us: int) -> None:
         """Count the record, which is already pending."""
         self._record = b""
         if event_ts_us > self._event_ts_us:
             self._event_ts_us = event_ts_us
-            if (now_s := self._steps.now_s) != self._now_s:
+            now_s = self._steps.now_s
+            if now_s != self._now_s:
                 self._rows.advance_clock(now_s)
                 self._now_s = now_s
+
         rows = self._rows
         keys = self._keys
         if rows.is_closed:  # all keys get the same amounts
@@ -178,10 +200,10 @@ class NumericPairs(PlainPairs):
     """PlainPairs for a numeric label, which runs the model's own stage on `batch`."""
 
     def __init__(
-        self, model: Pipeline, batch: Batch, dense: Mapping[str, F32], *given: Any
+        self, model: Pipeline, batch: Batch, dense: Mapping[str, F32], *arguments: Any
     ) -> None:
         self._link = model.loss.link
-        super().__init__(*given)
+        super().__init__(*arguments)
         self._loss = cast("NumericLoss", model.loss)
         [self._stage] = model.corrections
         # The stage needs the label statistics from before the core trains on the record.
@@ -201,15 +223,18 @@ class NumericPairs(PlainPairs):
         return self._loss.predictions(self._stage.apply(self._logit, self._given_to_stage)).item()
 
     def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
-        found = self.apply_correction(prediction)
-        given = self._given_to_stage
-        self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
+        corrected = self.apply_correction(prediction)
+        inputs = self._given_to_stage
+        self._pending.append(self._stage.update(self._logit, inputs.batch, inputs.dense)[STACKING])
+
         labels = np.array([label], np.float32)
-        known = self._before[self._loss.variable]
-        known = known if known[0] >= 1 else self._loss.updated_stats(labels, known)
-        self._positive[2::3] = self._loss.to_unit_interval(labels, known)
+        label_stats = self._before[self._loss.variable]
+        if not label_stats[0] >= 1:  # no label has been counted yet
+            label_stats = self._loss.updated_stats(labels, label_stats)
+        # The last of each key's three amounts is the label.
+        self._positive[2::3] = self._loss.to_unit_interval(labels, label_stats)
         self._count_record(self._positive, event_ts_us)
-        return found
+        return corrected
 
     def _pending_samples(self, pending: list[Any]) -> F32:
         return np.concatenate(pending, axis=1)

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
+    from trilith.job.model_spec import ModelSpec
+    from trilith.model.features import Feature, FeatureSpec
     from trilith.ps.shard.example_push import ShardSteps
     from trilith.worker.learning.learners import Learner
 
@@ -57,8 +59,8 @@ class PlainRecords:
         self._features = features = engine.spec.examples.features
         self._hash = lru_cache(1 << 16)(lambda text: value_identity(text, features.missing))
         self._ids = [
-            (at, feature.columns[0], feature.slot << IDENTITY_BITS)
-            for at, feature in enumerate(features.fid_features)
+            (index, feature.columns[0], feature.slot << IDENTITY_BITS)
+            for index, feature in enumerate(features.fid_features)
         ]
         deleted = engine.predictor.deleted if engine.deletions.ids else None
         self._deleted = frozenset(deleted.fids.tolist() if deleted else ())
@@ -68,19 +70,25 @@ class PlainRecords:
         self._numbers = [
             *enumerate(feature.columns[0] for feature in features.dense if feature.columns)
         ]
+
         self._label = label.column
         self._loss = label.loss
         self._layout = features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
         self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # labels that need no decoding
+
         self._shard = engine.shards[0]
         self._model = Pipeline.from_model(engine.spec.make_model())
         # Views into the shard's dense variables. finish() invalidates these views.
         self._dense: Mapping[str, F32] = {}
         self._variables = list(self._model.dense_shapes())
+
+        # The floor's kernel reads the prediction, label and weight from the rows of this array.
         self._sample = np.zeros((4, 1), np.float32)
         self._cells: Any = self._sample.ravel().data  # a memoryview is faster to index
         self._run_floor = compiled_for(train_floor, (self._sample[0], self._sample))
+
+        # One example is allocated here, and each record overwrites it in place.
         self._fids = np.zeros(len(self._ids), np.uint64)
         self._fid_cells = self._fids.data
         dense = np.zeros((1, features.dense_width), np.float32)
@@ -99,38 +107,18 @@ class PlainRecords:
     def from_engine(cls, engine: Engine, learner: Learner) -> PlainRecords | None:
         """Return the fast path for an engine, or None if its model needs the general path."""
         spec = engine.spec
-        examples = engine.spec.examples
-        features = examples.features
-        label = examples.label
-        model = Pipeline.from_model(spec.make_model())
-        extras = (
-            *(examples.explode, examples.named, examples.weight, examples.sampling),
-            *(examples.checks, features.computed, features.held, features.recommended),
-            *(enricher is not features.pair_counts for enricher in features.enrichers),
-            features.slate_columns and not spec.recipe.inferred_slates.value,
-            *(spec.train.unique, model.offsets),
-            *(correction.name != STACKING for correction in model.corrections),
-        )
-        is_plain = (
-            not any(extras)
-            and all(
-                table.is_state_table or isinstance(table.rule, Kalman)
-                for table in spec.shards[0].tables
-            )
-            and features.missing.is_usual
-            and not any("." in name for name in examples.columns)
-            and 0 < len(features.slots) == len(features.fid_features)
-            and all(type(feature) is Categorical for feature in features.fid_features)
-            and all(
-                type(feature) is Numeric
-                and not (feature.date_format or feature.number_format)
-                and (feature.normalised, feature.transform, feature.missing) == (True, "none", None)
-                for feature in features.dense
-                if not isinstance(feature, PairCount)
-            )
-        )
-        if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
+        label = spec.examples.label
+        if _has_extra_steps(spec) or not _has_plain_features(spec.examples.features):
             return None
+        if not isinstance(label, LabelSpec) or label.positive_if is not None:
+            return None
+
+        embedding_tables = [table for table in spec.shards[0].tables if not table.is_state_table]
+        uses_kalman = all(isinstance(table.rule, Kalman) for table in embedding_tables)
+        has_nested_columns = any("." in name for name in spec.examples.columns)
+        if has_nested_columns or not uses_kalman:
+            return None
+
         # Neural network layers train per batch, so a model that has them (`needs_lookups`) cannot use the fast path.
         if type(learner) is not ExampleLearner or learner.needs_lookups:
             return None
@@ -140,16 +128,17 @@ class PlainRecords:
         """Return a record's prediction, or None if the record needs the general path."""
         if not self._load_record(record):
             return None
+
         steps = self._steps or self._begin_steps()
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
-        found = steps.predict()
+        prediction = steps.predict()
         if self._pairs is not None:
             self._pairs.fill_pair_counts()
-            found = None if found is None else self._pairs.apply_correction(found)
-        if found is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
-            return self._apply_floor(found, 0.0, 0.0)
-        return self._predict_with_defaults() if found is None else found
+            prediction = None if prediction is None else self._pairs.apply_correction(prediction)
+        if prediction is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
+            return self._apply_floor(prediction, 0.0, 0.0)
+        return self._predict_with_defaults() if prediction is None else prediction
 
     def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
         """Train on a record. Return None, without training, if the record needs the general path.
@@ -160,23 +149,34 @@ class PlainRecords:
         label: Any = record.get(self._label)
         if type(label) not in _NUMBERS or not self._load_record(record):
             return None
+
         loss = self._loss
-        least = 0 if loss.is_of_amounts else -loss.largest_label
-        if not (least <= label <= loss.largest_label if loss.of_numbers else label in self._binary):
+        if loss.of_numbers:
+            least = 0 if loss.is_of_amounts else -loss.largest_label
+            is_valid = least <= label <= loss.largest_label
+        else:
+            is_valid = label in self._binary
+        if not is_valid:
             return None
+
         self._label_cell[0] = label
         steps = self._steps or self._begin_steps()
         updates = self._limit_label() if loss.of_numbers else {}
         if updates is None:
             return None
+
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
         if self._pairs is None:
-            found = steps.train_one(event_ts_us, updates)
+            prediction = steps.train_one(event_ts_us, updates)
         else:
             self._pairs.fill_pair_counts()
-            found = self._pairs.train_one(steps.train_one(event_ts_us, updates), label, event_ts_us)
-        return found, self._apply_floor(found, label, 1.0) if self._model.floors else found
+            prediction = self._pairs.train_one(
+                steps.train_one(event_ts_us, updates), label, event_ts_us
+            )
+        return prediction, self._apply_floor(
+            prediction, label, 1.0
+        ) if self._model.floors else prediction
 
     def _limit_label(self) -> dict[str, F32] | None:
         """Clip the example's numeric label if it is an outlier, and return the updates of the label statistics.
@@ -192,7 +192,9 @@ class PlainRecords:
         return updates if limited.weights is None else None
 
     def _apply_floor(self, prediction: float, label: float, weight: float) -> float:
-        self._cells[PREDICTION], self._cells[LABEL], self._cells[WEIGHT] = prediction, label, weight
+        self._cells[PREDICTION] = prediction
+        self._cells[LABEL] = label
+        self._cells[WEIGHT] = weight
         self._run_floor(self._dense[FLOOR], self._sample)
         return float(self._cells[PREDICTION])
 
@@ -211,18 +213,19 @@ class PlainRecords:
         self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
         if self._features.pair_counts is not None:
             record = self._fids, self._batch.dense
-            given = self._features, self._shard, self._steps, *record
+            arguments = self._features, self._shard, self._steps, *record
             if self._loss.of_numbers:
-                self._pairs = NumericPairs(self._model, self._batch, self._dense, *given)
+                self._pairs = NumericPairs(self._model, self._batch, self._dense, *arguments)
             else:
-                self._pairs = PlainPairs(*given)
+                self._pairs = PlainPairs(*arguments)
         return self._steps
 
     def _load_record(self, record: Mapping[str, Any]) -> bool:
         """Write a record's feature IDs and numbers into the example. Return False if a value needs the general path."""
         rules = self._features.missing
-        for at, column, prefix in self._ids:
-            if (value := record.get(column)) is self._values[at]:
+        for index, column, prefix in self._ids:
+            value = record.get(column)
+            if value is self._values[index]:
                 continue
             identity = self._hash(value) if type(value) is str else value_identity(value, rules)
             if identity is None:
@@ -231,12 +234,15 @@ class PlainRecords:
                 if any(column == name for _, name in self._numbers):
                     return False  # the general path hides the deleted ID in numeric features too
                 identity ^= STRANGER_SALT
-            self._fid_cells[at], self._values[at] = prefix | identity, value
-        for at, column in self._numbers:
-            number = math.nan if (value := record.get(column)) is None else value
+            self._fid_cells[index] = prefix | identity
+            self._values[index] = value
+
+        for index, column in self._numbers:
+            value = record.get(column)
+            number = math.nan if value is None else value
             if type(number) not in _NUMBERS or abs(number) > LARGEST_INPUT:
                 return False
-            self._batch.dense[0, at] = number
+            self._batch.dense[0, index] = number
         return True
 
     def _predict_with_defaults(self) -> float | None:
@@ -245,8 +251,46 @@ class PlainRecords:
         indexes = np.arange(len(self._fids))
         rows = self._shard.table(self._example.table).pull(fids)
         dense = self._dense
-        given = Candidates(
+        candidates = Candidates(
             self._layout, 1, indexes, 0, indexes, fids, rows, self._batch.dense, dense
         )
-        found = finite_predictions(self._loss, self._model.forward_candidates(given))
-        return None if found is None else float(found[0])
+        predictions = finite_predictions(self._loss, self._model.forward_candidates(candidates))
+        return None if predictions is None else float(predictions[0])
+
+
+def _has_extra_steps(spec: ModelSpec) -> bool:
+    """Return whether a record needs a step that only the general path has."""
+    examples = spec.examples
+    features = examples.features
+    model = Pipeline.from_model(spec.make_model())
+    steps = (
+        examples.explode,
+        examples.named,
+        examples.weight,
+        examples.sampling,
+        examples.checks,
+        features.computed,
+        features.held,
+        features.recommended,
+        spec.train.unique,
+        model.offsets,
+    )
+    has_other_state = any(enricher is not features.pair_counts for enricher in features.enrichers)
+    has_declared_slates = bool(features.slate_columns) and not spec.recipe.inferred_slates.value
+    has_other_corrections = any(correction.name != STACKING for correction in model.corrections)
+    return any(steps) or has_other_state or has_declared_slates or has_other_corrections
+
+
+def _has_plain_features(features: FeatureSpec) -> bool:
+    """Return whether there are only categorical features with their own slots, plain numbers and pair counts."""
+    has_own_slots = 0 < len(features.slots) == len(features.fid_features)
+    are_categorical = all(type(feature) is Categorical for feature in features.fid_features)
+    numbers = [feature for feature in features.dense if not isinstance(feature, PairCount)]
+    are_plain = all(_is_plain_number(feature) for feature in numbers)
+    return features.missing.is_usual and has_own_slots and are_categorical and are_plain
+
+
+def _is_plain_number(feature: Feature) -> bool:
+    if type(feature) is not Numeric or feature.date_format or feature.number_format:
+        return False
+    return feature.normalised and feature.transform == "none" and feature.missing is None

@@ -53,21 +53,27 @@ def _score_chunks(
 ) -> Predictions:
     scorer = StoredScorer(engine.predictor)
     outputs = len(reader.answers)
-    records: list[I64] = [np.empty(0, np.int64)]
+    offsets: list[I64] = [np.empty(0, np.int64)]
     values: list[F32] = [np.empty((0, outputs), np.float32)]
     rejected: dict[int, str] = {}
+
     for chunk in chunks:
-        without = {record.offset: record.reason for record in chunk.rejected}
+        without_examples = {record.offset: record.reason for record in chunk.rejected}
         if len(chunk.offsets):
             examples = reader.build_examples(chunk)
-            records.append(chunk.offsets[examples.rows])
+            offsets.append(chunk.offsets[examples.rows])
             values.append(np.full((len(examples.rows), outputs), np.nan, np.float32))
             if len(examples.usable):
                 values[-1][examples.usable] = scorer.score(examples).reshape(-1, outputs)
-            rejected |= {int(records[-1][at]): why for at, why in examples.unusable.items()}
-            without |= {int(chunk.offsets[row]): why for row, why in examples.without.items()}
-        rejected |= without
-        records.append(np.fromiter(without, np.int64))
-        values.append(np.full((len(without), outputs), np.nan, np.float32))
-    order = np.argsort(np.concatenate(records), kind="stable")
+            rejected |= {int(offsets[-1][index]): why for index, why in examples.unusable.items()}
+            without_examples |= {
+                int(chunk.offsets[row]): why for row, why in examples.without.items()
+            }
+
+        # A record that yields no example still gets one row of NaN.
+        rejected |= without_examples
+        offsets.append(np.fromiter(without_examples, np.int64))
+        values.append(np.full((len(without_examples), outputs), np.nan, np.float32))
+
+    order = np.argsort(np.concatenate(offsets), kind="stable")
     return Predictions(np.concatenate(values)[order], dict(sorted(rejected.items())))

@@ -35,26 +35,29 @@ class InlineRecommender:
     def __init__(self, engine: Engine, serve: ServeSection, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         self._spec = engine.predictor.spec
-        found = build_recommender(
+        recommender = build_recommender(
             engine.predictor,
             serve.recommend,
             engine.clock,
             serve.max_candidates,
             serve.random_share,
         )
-        if found is None:
+        if recommender is None:
             raise SpecError(
                 "this model has no item feature to recommend; use Model('recommender', user=..., "
                 "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
             )
+
         self._engine = engine
-        self._recommender = found
+        self._recommender = recommender
         self._served = served
-        found.retriever.before_scan = self._refresh_catalog
-        found.items.original_values = engine.ids.strings
+        recommender.retriever.before_scan = self._refresh_catalog
+        recommender.items.original_values = engine.ids.strings
         self._rules = build_query_rules(self._spec, serve.max_candidates, serve.max_ids)
+
+        # The number of trained records when the catalog was last loaded, and when its items were last counted.
         self._loaded_at: int | None = None
-        self._counted_at: object = None
+        self._counted_at: int | None = None
         self._listed_count = 0
 
     def user_column(self) -> str:
@@ -66,13 +69,18 @@ class InlineRecommender:
             if feature.kind == "categorical" and feature.attribute_of is None
         }
         del ids[str(spec.recommended)]
-        users = [history.by for history in user_history_features(spec) if history.by in ids][
-            :1
-        ] or list(ids)
-        if (user := self._engine.spec.task.user) is not None:
-            users = [user]
+
+        history_owners = [
+            history.by for history in user_history_features(spec) if history.by in ids
+        ]
+        task_user = self._engine.spec.task.user
+        if task_user is not None:
+            users = [task_user]
         elif spec.selection is not None and spec.selection.user is not None:
             users = [spec.selection.user]
+        else:
+            users = history_owners[:1] or list(ids)
+
         if len(users) != 1:
             example = ids[users[0]] if users else "FEATURE"
             raise SpecError(
@@ -87,11 +95,12 @@ class InlineRecommender:
         context = parse_context_query(request, self._rules, engine.clock.now_us())
         recommender.retriever.before_request()
         best = recommender.recommend(request, context)
-        if (
-            self._served is not None
-            and (inputs := best.logged.get(self._served.column)) is not None
-        ):
-            self._served.add(best.prediction.request_id, best.items, inputs)
+
+        if self._served is not None:
+            inputs = best.logged.get(self._served.column)
+            if inputs is not None:
+                self._served.add(best.prediction.request_id, best.items, inputs)
+
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         counted = engine.spec.task.count_items(engine.shards, self._count_listed_items)
         among = best.among if counted is None else counted
@@ -102,13 +111,16 @@ class InlineRecommender:
         return decode_items(self._recommender.items.describe(names) if names else ())
 
     def _count_listed_items(self) -> int:
-        if (trained := self._engine.shards[0].trained.records) != self._counted_at:
-            self._counted_at, self._listed_count = trained, len(self._fids_with_original_id())
+        trained = self._engine.shards[0].trained.records
+        if trained != self._counted_at:
+            self._listed_count = len(self._fids_with_original_id())
+            self._counted_at = trained
         return self._listed_count
 
     def _refresh_catalog(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""
-        if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
+        trained = self._engine.shards[0].trained.records
+        if trained != self._loaded_at:
             self._recommender.keeper.load(self._fids_with_original_id())
             self._loaded_at = trained
 

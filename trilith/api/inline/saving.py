@@ -82,6 +82,13 @@ def _with_all_buffers(
     sliced = {name for name, variable in variables.items() if variable.sliced}
     dense = split_deltas(fit.convert(whole), sliced, len(blocks))
     return [
-        replace(block, dense={own.key: dense[own.key] for own in shard.dense if own.key in dense})
+        replace(
+            block,
+            dense={
+                variable.key: dense[variable.key]
+                for variable in shard.dense
+                if variable.key in dense
+            },
+        )
         for block, shard in zip(blocks, spec.shards, strict=True)
     ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 _MOST_ITEMS = 100_000
 
 
+class _Response(NamedTuple):
+    items: Sequence[str]
+    inputs: F32  # one row per item
+
+
 class ServedInputs:
     """The inputs of the latest responses, by request ID. `column` is the name of their packed column."""
 
@@ -28,16 +33,22 @@ class ServedInputs:
         self.column = column
         self._width = width
         self._items = 0
-        self._requests: OrderedDict[str, tuple[Sequence[str], F32]] = OrderedDict()
+        self._requests: OrderedDict[str, _Response] = OrderedDict()
 
     def __bool__(self) -> bool:
         return bool(self._requests)
 
     def add(self, request_id: str, items: Sequence[str], inputs: F32) -> None:
-        self._items += len(items) - len(self._requests.pop(request_id, ((),))[0])
-        self._requests[request_id] = items, inputs
+        """Remember a response, and forget the oldest ones beyond the limit."""
+        replaced = self._requests.pop(request_id, None)
+        if replaced is not None:
+            self._items -= len(replaced.items)
+        self._requests[request_id] = _Response(items, inputs)
+        self._items += len(items)
+
         while self._items > _MOST_ITEMS:
-            self._items -= len(self._requests.popitem(last=False)[1][0])
+            _, oldest = self._requests.popitem(last=False)
+            self._items -= len(oldest.items)
 
     def lookup(self, request_ids: Column, items: Column) -> Column:
         """Return the packed inputs of some records, with null for those that match no response."""
@@ -47,6 +58,8 @@ class ServedInputs:
             as_strings(request_ids)[0].to_pylist(), as_strings(items)[0].to_pylist(), strict=True
         )
         for row, (request_id, item) in enumerate(pairs):
-            if (served := self._requests.get(request_id or "")) and item in served[0]:
-                values[row], is_lacking[row] = served[1][served[0].index(item)], False
+            response = self._requests.get(request_id or "")
+            if response is not None and item in response.items:
+                values[row] = response.inputs[response.items.index(item)]
+                is_lacking[row] = False
         return nullify_where(pack_column(values), is_lacking)

@@ -55,12 +55,14 @@ class SingleRecords:
         self._columns = source_columns(examples, spec.train)
         if examples.impressions is not None:
             self._columns = tuple(dict.fromkeys([*self._columns, *examples.optional_columns]))
+
         time = examples.event_time
         self._time = time if isinstance(time, EventTimeSpec) else None
         self._clock = time if isinstance(time, OffsetClock) else OffsetClock()
         self._max_jump_us = (spec.train.max_jump_s or math.inf) * 1e6
         # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
+
         self._offset = engine.client.positions().get(_PARTITION, 0)
         self._plain = PlainRecords.from_engine(engine, self._learner.learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
@@ -69,9 +71,10 @@ class SingleRecords:
 
     def predict(self, record: Record) -> list[float]:
         """Return a record's prediction for each label. Raises RecordsError if it is invalid."""
-        found = None if self._plain is None else self._plain.predict(record)
-        if found is not None:
-            return [found]
+        prediction = None if self._plain is None else self._plain.predict(record)
+        if prediction is not None:
+            return [prediction]
+
         engine = self._engine
         available = [name for name in self._columns if record_value(record, name) is not None]
         reader = ExampleReader(
@@ -83,6 +86,7 @@ class SingleRecords:
         )
         columns = _records_to_columns([record], reader.columns)
         chunk = EventChunk.from_rows(_PARTITION, 0, columns)
+
         values, rejected = predict_chunks(engine, reader, [chunk])
         if rejected:
             raise RecordsError(f"the record cannot be predicted: {rejected[0]}")
@@ -94,6 +98,7 @@ class SingleRecords:
         if self._engine.deletions.ids and self._has_deleted_id(record):
             self._engine.ledger.counters.passed_over += 1
             return
+
         event_ts_us = self._event_time(record)
         try:
             prediction = None if self._plain is None else self._plain.train_one(record, event_ts_us)
@@ -102,6 +107,7 @@ class SingleRecords:
         except KeyboardInterrupt as error:  # deferred_interrupts() would be as slow as the training
             error.add_note("The model may have trained on this record without counting it.")
             raise
+
         if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
             self.flush()
         if prediction is None:
@@ -119,10 +125,11 @@ class SingleRecords:
         """Commit the offsets of the fast path's pending records, and add these records to the metrics."""
         if self._plain is None:
             return
+
         with deferred_interrupts():
             unscored = self._unscored
             self._unscored = []
-            records, times, *predictions = (unscored[at::_ENTRIES] for at in range(_ENTRIES))
+            records, times, *predictions = (unscored[entry::_ENTRIES] for entry in range(_ENTRIES))
             self._offset += len(records)
             self._plain.finish(Span(_PARTITION, self._offset - len(records), self._offset))
             if records:
@@ -140,9 +147,11 @@ class SingleRecords:
 
     def _train_batch(self, records: MicroBatch) -> None:
         prepared = self._prepare_batch(records)
-        for rejected in prepared.records.rejected:
+        if prepared.records.rejected:
+            rejected = prepared.records.rejected[0]
             found = "" if rejected.value is None else f" (found {rejected.value})"
             raise RecordsError(f"the record cannot be trained on: {rejected.reason}{found}")
+
         ready = next(self._engine.learners.prepare_batches([prepared], self._learner))
         with deferred_interrupts():
             self._learner.enqueue(ready)
@@ -178,14 +187,15 @@ class SingleRecords:
             return self._clock.start_us + trained.records * self._clock.step_us
         if record_value(record, time.column) is None:
             return trained.event_ts_us
-        found = record_time_us(record, time, "trained on")
-        doubted = self._doubted_us
+
+        time_us = record_time_us(record, time, "trained on")
+        doubted_us = self._doubted_us
         self._doubted_us = None
-        if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
-            return found
-        if doubted is not None and abs(found - doubted) <= self._max_jump_us:
-            return found  # the previous record had a similar time, so the jump is real
-        self._doubted_us = found
+        if not trained.event_ts_us or time_us - trained.event_ts_us <= self._max_jump_us:
+            return time_us
+        if doubted_us is not None and abs(time_us - doubted_us) <= self._max_jump_us:
+            return time_us  # the previous record had a similar time, so the jump is real
+        self._doubted_us = time_us
         self._engine.ledger.counters.retimed += 1
         return trained.event_ts_us
 
@@ -196,20 +206,21 @@ def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
     use: The words that complete the error message "the record cannot be ...", such as "predicted".
     """
     value = record_value(record, time.column)
-    found = scalar_time_us(value, time.format) if time.zone is None else None
-    if found is None:
+    time_us = scalar_time_us(value, time.format) if time.zone is None else None
+    if time_us is None:
         rows = InputRows(_records_to_columns([record], [time.column]), np.zeros(1, np.int64))
-        found = int(time.extract(rows)[0])
-        for rejection in rows.rejections.values():
+        time_us = int(time.extract(rows)[0])
+        if rows.rejections:
+            rejection = next(iter(rows.rejections.values()))
             raise RecordsError(f"the record cannot be {use}: {rejection.reason} (found {value})")
-    return found
+    return time_us
 
 
 def record_value(record: Record, column: str) -> Any:
     """Return a record's value in a column, or None if it has none. A name such as "user.id" can select a nested field."""
-    return (
-        record.get(column) if column in record or "." not in column else get_member(record, column)
-    )
+    if column in record or "." not in column:
+        return record.get(column)
+    return get_member(record, column)
 
 
 def _records_to_columns(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
