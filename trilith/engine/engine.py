@@ -61,7 +61,8 @@ class _TrainingInput:
 class Engine:
     """The shards, metrics and predictor of one model. Not thread-safe.
 
-    shards: Restored shards, or None for a new model. state: The metrics that were saved with them.
+    shards: Restored shards, or None for a new model.
+    state: The metrics that were saved with them.
     """
 
     def __init__(
@@ -78,12 +79,14 @@ class Engine:
             shown = state.metrics.get("spec", {}).get("shown")
             metrics = replace(spec.train.metrics, shown=shown)
             spec = replace(spec, train=replace(spec.train, metrics=metrics))
+
         self.spec = spec
         self.clock = clock
         self.shards = shards or [Shard(shard) for shard in spec.shards]
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(spec.examples.features, self.client)
         self.tables = PastTables(self.shards)
+
         # By store, the records trained on as of the last load or save. A save uses this to detect training by others.
         self.stored: dict[str, int] = {}
         self.withdrawals = ServedWithdrawals()
@@ -93,13 +96,16 @@ class Engine:
         self.deletions = NO_DELETIONS
         # Compares a new model's import with some data, and returns whether that had enough records.
         self.match_import: Callable[[Plan], bool] | None = None
+
         features = spec.examples.features
         settings = spec.train
         parts = spec.parts()
         self._loop = BatchLoop(spec.make_model(), parts, self._open, settings, StageTimer(clock))
         self.learners = self._loop.learners
+
         frozen = None
-        if (frozen_s := settings.metrics.frozen_s) is not None:
+        frozen_s = settings.metrics.frozen_s
+        if frozen_s is not None:
             from trilith.worker.learning.frozen_model import FrozenModel
 
             share = settings.metrics.frozen_share
@@ -111,6 +117,7 @@ class Engine:
             on_batch=lambda records, *_: self.ids.add(records.columns),
             frozen=frozen,
         )
+
         self._reading: _TrainingInput | None = None
         self._adopted_examples = RecentExamples()
         self._recent_batches = parts.make_recent_batches()
@@ -169,10 +176,11 @@ class Engine:
         checks_first: Read all records before training, so that unusable data leaves the model unchanged.
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
-        at = self.client.positions()
+        positions = self.client.positions()
         stream = self._stream
-        source.resume(positions_in_all_passes(at, passes), self.event_ts_us)
-        source.match_partitions([name for name in at if not pass_number(name)])
+        source.resume(positions_in_all_passes(positions, passes), self.event_ts_us)
+        source.match_partitions([name for name in positions if not pass_number(name)])
+
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
         train = replace(self.spec.train, passes=passes)
         plan = Plan(**vars(replace(self.spec, train=train)), source=source)
@@ -218,7 +226,8 @@ class Engine:
 
     def purge_deleted_ids(self) -> None:
         """Remove the deleted users' histories and user-item rows. This is needed only before the model is saved."""
-        if not (pending := self.deletions.pending):
+        pending = self.deletions.pending
+        if not pending:
             return
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
 

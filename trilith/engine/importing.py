@@ -1,12 +1,11 @@
 """Write a new model's first checkpoint from the files of `init_from` (docs/design/checkpoints.md#import)."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
-from pickle import UnpicklingError
 from tempfile import TemporaryFile
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -16,6 +15,7 @@ import pyarrow.parquet as pq
 from trilith.base.arrays import F32, I64, U64, Bool
 from trilith.base.errors import SpecError
 from trilith.base.units import RoutineMessage
+from trilith.engine.state_dict import read_state_dict
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.file_access.files import READ_ERRORS, find_files
 from trilith.job.errors import JobFileError
@@ -26,14 +26,10 @@ from trilith.model.columns.canonical import canonical_text
 from trilith.model.columns.values import to_identifiers
 from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
-from trilith.model.fids import MISSING_IDENTITY, column_fids, make_fid, slot_prefix
-from trilith.model.model import BUFFER
-from trilith.model.models.pytorch.buffers import BYTES
+from trilith.model.fids import IDENTITY_BITS, MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.models.pytorch.model import ModuleModel
-from trilith.model.models.pytorch.module import import_torch
 from trilith.model.pipeline import Pipeline
 from trilith.ps.block.block import Cursor, TableDelta
-from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.shard.shard import NOT_SEEN_S, Shard
 from trilith.ps.state.names import encode_names
@@ -47,12 +43,26 @@ from trilith.ps.store.resume import ThrottledProgress
 from trilith.ps.store.settings import InitFromSection
 from trilith.ps.table.spec import TableSpec
 
-_Chunk = tuple[object, float, Any, U64, F32]
 Notify = Callable[[str], None]
 _CHUNK_FLOATS = 1 << 21
-_PREFIXES = ("module.", BUFFER)
 # With default optimizers, new weights learn from vectors whose values have a root mean square in this range.
-_LEAST_SCALE, _MOST_SCALE = 0.2, 2.0
+_LEAST_SCALE = 0.2
+_MOST_SCALE = 2.0
+# Hash collisions are rare, so this many repeats per section are enough to find a duplicate ID.
+_MOST_REPEATS = 100
+# The imported IDs are compared with the first records of the first few partitions.
+_COMPARED_RECORDS = 5_000
+_COMPARED_PARTITIONS = 8
+
+
+class _Chunk(NamedTuple):
+    """Some rows of one imported file."""
+
+    file: object
+    share_read: float  # of all the feature's files
+    original_ids: Any
+    fids: U64
+    weights: F32
 
 
 class SpilledRows:
@@ -68,8 +78,11 @@ class SpilledRows:
         rows = np.empty(len(fids), self._row)
         buckets = row_buckets(fids)
         order = np.argsort(buckets, kind="stable")
-        rows["fid"], rows["weights"] = fids[order], weights[order]
-        self.counts += (counts := np.bincount(buckets, minlength=BUCKETS))
+        rows["fid"] = fids[order]
+        rows["weights"] = weights[order]
+
+        counts = np.bincount(buckets, minlength=BUCKETS)
+        self.counts += counts
         self._runs.append(self._file.tell() + np.append(0, counts.cumsum()) * rows.itemsize)
         self._file.write(rows.tobytes())
 
@@ -101,50 +114,78 @@ class FileImport:
             raise SpecError(
                 f"init_from.embeddings has {unknown[0]}; use one of {[*self._features]}"
             )
+
         # Features that share a slot may name the same files, which are imported only once.
         distinct = {(self._features[name].slot, url): name for name, url in self._urls.items()}
         self._imported = list(distinct.values())
         features = map(self._features.get, self._urls)
-        self.uncompared = {f.name: f for f in features if isinstance(f, ValueFeature)}
+        self.uncompared = {
+            feature.name: feature for feature in features if isinstance(feature, ValueFeature)
+        }
         self.url: None = None  # there is no source store
         self.reported = ("starting from the files of init_from",)
 
     def read(self, name: str, *, only_ids: bool = False) -> Iterator[_Chunk]:
-        """Yield a feature's chunks: the file, the share read so far, original IDs, feature IDs and rows."""
+        """Yield the rows of a feature's files in chunks."""
         feature = self._features[name]
         missing = self._spec.examples.features.missing
         width = self._tables[feature.table].width
         files = find_files(self._urls[name])
         if any(file.partition == "model.json" for file in files):  # the folder of an export
             files = [file for file in files if re.match(r"rows-(?!pairs\.)", file.partition)]
-        names = pa.array([n for n, other in self._features.items() if other.slot == feature.slot])
-        crossed = feature.of if isinstance(feature, Cross) else ()
+        names_in_slot = pa.array(
+            [
+                other_name
+                for other_name, other in self._features.items()
+                if other.slot == feature.slot
+            ]
+        )
+
         for number, file in enumerate(files):
             try:
                 with file.open() as data:
                     reader = pq.ParquetFile(data, buffer_size=1 << 20, pre_buffer=False)
-                    found, done = {*reader.schema_arrow.names}, float(number)
-                    is_export = {"fid", "name"} <= found or not isinstance(feature, ValueFeature)
-                    sizes = {"weights": width} if is_export else self._value_sizes(found, width)
+                    present = set(reader.schema_arrow.names)
+                    files_read = float(number)
+                    is_export = {"fid", "name"} <= present or not isinstance(feature, ValueFeature)
+                    sizes = {"weights": width} if is_export else self._value_sizes(present, width)
                     self._is_export[name] = is_export
                     sizes = {} if only_ids else sizes
-                    columns = ["id", *sizes, *(("feature", "name", "slot") if is_export else ())]
-                    if not found.issuperset(columns):
-                        raise ValueError(f"it needs the columns {columns}, but has {sorted(found)}")
-                    for read in reader.iter_batches(_CHUNK_FLOATS // max(width, 32), None, columns):
-                        for member in crossed:  # the IDs of a cross depend on its members' slots
-                            slots = read.filter(pc.field("feature") == member)["slot"].to_numpy()
-                            if (slots != self._features[member].slot).any():
-                                raise ValueError(f"{member} has moved; give it slot: {slots[0]}")
-                        done += len(read) / reader.metadata.num_rows
-                        rows = read.filter(pc.is_in(read["feature"], names)) if is_export else read
+                    columns = ["id", *sizes]
+                    if is_export:
+                        columns += ["feature", "name", "slot"]
+                    if not present.issuperset(columns):
+                        raise ValueError(
+                            f"it needs the columns {columns}, but has {sorted(present)}"
+                        )
+
+                    for batch in reader.iter_batches(
+                        _CHUNK_FLOATS // max(width, 32), None, columns
+                    ):
+                        if isinstance(feature, Cross):
+                            self._check_member_slots(feature, batch)
+                        files_read += len(batch) / reader.metadata.num_rows
+                        rows = (
+                            batch.filter(pc.is_in(batch["feature"], names_in_slot))
+                            if is_export
+                            else batch
+                        )
+
                         ids = to_identifiers(to_simplest_type(rows["id"]))[0]
                         _reject(null_mask(ids), rows, "is null or not an ID; remove its row")
                         fids = column_fids(slot_prefix(name, feature.slot), ids, missing)
                         ids = rows["name"] if is_export else ids
-                        yield file, done / len(files), ids, fids, _to_weights(rows, sizes, width)
+                        weights = _to_weights(rows, sizes, width)
+                        yield _Chunk(file, files_read / len(files), ids, fids, weights)
             except READ_ERRORS as error:
                 raise SpecError(f"cannot import {name} from {file}: {error}") from error
+
+    def _check_member_slots(self, cross: Cross, batch: pa.RecordBatch) -> None:
+        """Raise ValueError if a member had another slot in the export, because the IDs of a cross depend on it."""
+        for member in cross.of:
+            slots = batch.filter(pc.field("feature") == member)["slot"].to_numpy()
+            if (slots != self._features[member].slot).any():
+                raise ValueError(f"{member} has moved; give it slot: {slots[0]}")
 
     def _value_sizes(self, columns: set[str], width: int) -> dict[str, int]:
         """Return the columns to read from a file that is not an export, with their values per ID."""
@@ -159,41 +200,43 @@ class FileImport:
         repeated = list[int]()
         variables = [variable for spec in specs for variable in spec.dense]
         core = self._model.core
-        values = _read_state_dict(self._state_dict, variables, core) if self._state_dict else {}
+        values = read_state_dict(self._state_dict, variables, core) if self._state_dict else {}
+
         with TemporaryFile(prefix="trilith-") as file:
             spilled = {name: SpilledRows(file, table.width) for name, table in self._tables.items()}
             for name in self._imported:
                 self._spill(name, spilled, notify)
-            # An empty EmbeddingBag is zero. These rows come last, so that a file's own row wins.
-            for name in self._imported:
-                if isinstance(core, ModuleModel) and not self._is_export[name]:
-                    feature = self._features[name]
-                    zeros = np.zeros((1, self._tables[feature.table].width), np.float32)
-                    spilled[feature.table].add(
-                        np.array([make_fid(feature.slot, None)], "u8"), zeros
-                    )
+            if isinstance(core, ModuleModel):
+                self._spill_missing_values(spilled)
+
             for spec, buckets in zip(specs, bucket_ranges(len(specs)), strict=True):
                 with BaseWriter(location, spec.shard, at) as writer:
                     for name, table in sorted(self._tables.items()):
-                        most = table.capacity_rows
-                        if most and spilled[name].counts[slice(*buckets)].sum() > most:
-                            raise SpecError(f"the import overfills {name}; raise its capacity_rows")
-                        progress = ThrottledProgress(f"saving table {name}", notify)
-                        writer.begin_table(name, table.width, table.state_width)
-                        for end, fids, weights in spilled[name].sections(*buckets):
-                            unique, firsts = np.unique(fids, return_index=True)
-                            # Hash collisions are rare, so 100 repeats are enough to find a duplicate ID.
-                            repeated += np.delete(fids, firsts)[:100].tolist()
-                            writer.write_section(end, _new_rows(table, unique, weights[firsts]))
-                            progress.record(end, BUCKETS)
-                    dense = (replace(v, initial=values.get(v.name, v.initial)) for v in spec.dense)
+                        repeated += _write_table(writer, table, spilled[name], buckets, notify)
+                    dense = (
+                        replace(variable, initial=values.get(variable.name, variable.initial))
+                        for variable in spec.dense
+                    )
                     header = Shard(replace(spec, tables=(), dense=(*dense,))).snapshot_header(0)
                     writer.finish(replace(header, epoch=at.epoch, generation=at.generation))
+
         if repeated:
             self._check_repeated(np.array(repeated, np.uint64), notify)
         chains = tuple(ShardChain(spec.shard, at, ()) for spec in specs)
         rows = {name: int(table.counts.sum()) for name, table in spilled.items()}
         return Manifest(at, specs[0].model, describe_model(specs), chains, {}, 0, 0, rows=rows)
+
+    def _spill_missing_values(self, spilled: dict[str, SpilledRows]) -> None:
+        """Add a zero row for each feature's missing value, because an empty EmbeddingBag is zero.
+
+        These rows must come last, so that a file's own row wins.
+        """
+        for name in self._imported:
+            if not self._is_export[name]:
+                feature = self._features[name]
+                zeros = np.zeros((1, self._tables[feature.table].width), np.float32)
+                fids = np.array([make_fid(feature.slot, None)], np.uint64)
+                spilled[feature.table].add(fids, zeros)
 
     def _spill(self, name: str, into: dict[str, SpilledRows], notify: Notify) -> None:
         feature = self._features[name]
@@ -203,7 +246,8 @@ class FileImport:
         squares = 0.0
         size = 0
         for _, done, ids, fids, weights in self.read(name):
-            squares += np.square(vectors := weights[:, self._linear :], dtype=np.float64).sum()
+            vectors = weights[:, self._linear :]
+            squares += np.square(vectors, dtype=np.float64).sum()
             size += vectors.size
             into[feature.table].add(fids, weights)
             if any(named.slot == feature.slot for named in examples.named):
@@ -214,10 +258,14 @@ class FileImport:
                     into[table].add(*rows)
             count += len(fids)
             progress.record(round(100 * done), 100)
+
         if not count:
             raise SpecError(f"the files of init_from have no rows for {name}; check the path")
         is_foreign = size and not (self._state_dict or self._is_export[name])
-        if is_foreign and not _LEAST_SCALE <= (scale := (squares / size) ** 0.5) <= _MOST_SCALE:
+        if not is_foreign:
+            return
+        scale = (squares / size) ** 0.5
+        if not _LEAST_SCALE <= scale <= _MOST_SCALE:
             notify(
                 f"the imported vectors of {name} have a scale (root mean square) of {scale:.2g}, from "
                 "which new weights learn poorly. Unless you import the whole model, rescale them to 0.5"
@@ -228,13 +276,17 @@ class FileImport:
         files: dict[tuple[int, str], object] = {}
         for name in self._imported:
             for file, _, ids, fids, _ in self.read(name):
-                for at in np.flatnonzero(np.isin(fids, repeated)).tolist():
-                    text = canonical_text(str(ids[at] if ids[at].is_valid else fids[at] % 2**48))
-                    if (key := (fids[at], text)) in files:
+                for row in np.flatnonzero(np.isin(fids, repeated)).tolist():
+                    value = ids[row] if ids[row].is_valid else fids[row] % 2**IDENTITY_BITS
+                    text = canonical_text(str(value))
+                    key = (fids[row], text)
+                    if key in files:
                         places = f"in {files[key]} and again in {file}"
                         raise SpecError(f"ID {text!r} of {name} is {places}; remove one row")
                     files[key] = file
-        if ids := [text for fid, text in sorted(files) if fid % 2**48 != MISSING_IDENTITY]:
+
+        ids = [text for fid, text in sorted(files) if fid % 2**IDENTITY_BITS != MISSING_IDENTITY]
+        if ids:
             notify(f"{len(ids):,} imported IDs, such as {ids[:2]}, share a hash and so a vector")
 
     def report_matches(self, plan: Plan, notify: Notify) -> bool:
@@ -244,57 +296,93 @@ class FileImport:
         features = [*self.uncompared.values()]
         if not features or plan.sample is None:
             return True
-        names = plan.examples.columns if explode or spec.computed else {f.column for f in features}
+
+        names = (
+            plan.examples.columns
+            if explode or spec.computed
+            else {feature.column for feature in features}
+        )
         try:
-            heads = [chunk[:5_000] for chunk in islice(plan.sample.first_chunks([*names], 1), 8)]
+            chunks = islice(plan.sample.first_chunks([*names], 1), _COMPARED_PARTITIONS)
+            heads = [chunk[:_COMPARED_RECORDS] for chunk in chunks]
         except JobFileError:  # no record has the column yet, as in a stream that begins with items
             return False
         if sum(map(len, heads)) < 2:
             return False
-        raw = concat_batches([explode.explode(h).columns if explode else h for h in heads])
+
+        raw = concat_batches([explode.explode(head).columns if explode else head for head in heads])
         records = spec.with_computed_columns(raw)[0]
         for feature in features:
             fids, texts = extract_id_strings([feature], records, spec.missing)
             if not len(fids):
                 continue
             del self.uncompared[feature.name]
+
             is_new = np.ones(len(fids), np.bool_)
             example = None
             for _, _, ids, imported, _ in self.read(feature.name, only_ids=True):
                 is_new &= ~np.isin(fids, imported)
                 example = example or next(filter(None, map(str, ids.drop_null())), None)
+
             share = np.count_nonzero(~is_new) / len(fids)
             note = f"init_from has {share:.0%} of the first {len(fids):,} IDs of {feature.name}"
-            if is_few := is_new.any() and share < 0.5:
+            is_few = share < 0.5
+            if is_few:
                 note += f"; check the spelling: the records have {texts[is_new][0].decode()!r}"
                 note += f", and the import has {example!r}" if example else ""
             notify(note if is_few else RoutineMessage(note))
         return not self.uncompared
 
 
+def _write_table(
+    writer: BaseWriter,
+    table: TableSpec,
+    rows: SpilledRows,
+    buckets: tuple[int, int],
+    notify: Notify,
+) -> list[int]:
+    """Write a shard's range of buckets, with the first row of each feature ID. Return some IDs that were repeated."""
+    name = table.name
+    if table.capacity_rows and rows.counts[slice(*buckets)].sum() > table.capacity_rows:
+        raise SpecError(f"the import overfills {name}; raise its capacity_rows")
+
+    repeated: list[int] = []
+    progress = ThrottledProgress(f"saving table {name}", notify)
+    writer.begin_table(name, table.width, table.state_width)
+    for end, fids, weights in rows.sections(*buckets):
+        unique, firsts = np.unique(fids, return_index=True)
+        repeated += np.delete(fids, firsts)[:_MOST_REPEATS].tolist()
+        writer.write_section(end, _new_rows(table, unique, weights[firsts]))
+        progress.record(end, BUCKETS)
+    return repeated
+
+
 def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
     rows = replace(empty_delta(0, table.state_width, len(fids)), fids=fids, weights=weights)
     for policy in table.slots:
-        own = np.flatnonzero(fids >> np.uint64(48) == policy.slot)
-        rows.last_seen_s[own] = NOT_SEEN_S if policy.ttl_s else 0
+        in_slot = np.flatnonzero(fids >> np.uint64(IDENTITY_BITS) == policy.slot)
+        rows.last_seen_s[in_slot] = NOT_SEEN_S if policy.ttl_s else 0
         if table.state_width:
             rate = policy.learning_rate
             optimizer = table.optimizer
             optimizer = optimizer.with_learning_rate(rate) if rate else optimizer
-            rows.state[own] = initial_state(optimizer, weights[own], are_trained=True)
+            rows.state[in_slot] = initial_state(optimizer, weights[in_slot], are_trained=True)
     return rows
 
 
 def _to_weights(rows: pa.RecordBatch, sizes: dict[str, int], width: int) -> F32:
     weights = np.zeros((len(rows), width), np.float32)
     for name, size in sizes.items():
-        lengths = np.diff((lists := as_lists(rows[name])).offsets)
-        if (is_wrong := lengths != size).any():
+        lists = as_lists(rows[name])
+        lengths = np.diff(lists.offsets)
+        is_wrong = lengths != size
+        if is_wrong.any():
             problem = f"has {lengths[is_wrong][0] or 'no'} values in `{name}` instead of {size}"
             _reject(is_wrong, rows, f"{problem}; change the file, or the job's dim")
         flat = lists.values.cast(pa.float32(), safe=False).to_numpy(zero_copy_only=False)
         begin = width - size if name == "embedding" else 0
         weights[:, begin : begin + size] = flat.reshape(len(rows), size)
+
     problem = "has a value that is null or not finite in float32; fix or remove its row"
     _reject(~np.all(np.isfinite(weights), axis=1), rows, problem)
     return weights
@@ -303,39 +391,3 @@ def _to_weights(rows: pa.RecordBatch, sizes: dict[str, int], width: int) -> F32:
 def _reject(is_bad: Bool | np.bool_, rows: pa.RecordBatch, problem: str) -> None:
     if is_bad.any():
         raise ValueError(f"ID {rows['id'][int(is_bad.argmax())].as_py()!r} {problem}")
-
-
-def _read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dict[str, F32]:
-    """Return the values of a module's dense variables. Raises SpecError or SourceError."""
-    try:
-        [file] = find_files(url)
-        with file.open() as data:
-            saved = import_torch().load(data, map_location="cpu", weights_only=True)
-        saved = {key: tensor for key, tensor in saved.items() if tensor.numel()}
-    except (*READ_ERRORS, UnpicklingError, RuntimeError, AttributeError, LookupError) as error:
-        advice = "write it with torch.save(module.state_dict(), FILE)"
-        raise SpecError(f"init_from.state_dict is not one file of tensors; {advice}") from error
-    variables = [variable for variable in variables if not variable.name.endswith(BYTES)]
-    own = {v.name[len(p) :]: v for v in variables for p in _PREFIXES if v.name.startswith(p)}
-    # A tied parameter has several keys, but one variable. The last key wins, as in load_state_dict().
-    state = core.variables.spec.create_module().state_dict(keep_vars=True)
-    problems = [f"{key} is unexpected" for key in saved if key not in state and key not in own]
-    last = {id(tensor): saved[key] for key, tensor in state.items() if key in saved}
-    saved |= {key: last[id(tensor)] for key, tensor in state.items() if id(tensor) in last}
-    problems += [f"{key} is missing" for key in own if key not in saved]
-    values = {}
-    for key in sorted(own.keys() & saved.keys()):
-        tensor = saved[key]
-        name = own[key].name
-        shape = own[key].shape
-        array = values[name] = np.atleast_1d(tensor.float().numpy(force=True))
-        if name.startswith(BUFFER):  # a buffer is flat, and follows a count that marks it as set
-            values[name], array, shape = np.insert(array, 0, 1), array.ravel(), (shape[0] - 1,)
-        is_exact = tensor.is_floating_point() or tensor.float().long().equal(tensor.long())
-        if array.shape != shape:
-            problems.append(f"{key} has the shape {[*array.shape]} instead of {[*shape]}")
-        elif not (is_exact and np.isfinite(array).all()):
-            problems.append(f"{key} has a value that is not finite or does not fit float32")
-    if problems:
-        raise SpecError(f"{file} does not fit the module: {', '.join(problems)}; change either")
-    return values

@@ -49,10 +49,12 @@ class OriginalIds:
         self._features = features
         self._shards: Any = client.shards
         self._client = client
-        self._own = [feature for feature in features.features if isinstance(feature, ValueFeature)]
+        self._value_features = [
+            feature for feature in features.features if isinstance(feature, ValueFeature)
+        ]
         self._buffered: list[pa.RecordBatch] = []
         self._rows = 0
-        self._new: dict[str, list[Any]] = {feature.name: [] for feature in self._own}
+        self._new: dict[str, list[Any]] = {feature.name: [] for feature in self._value_features}
 
     def add(self, records: pa.RecordBatch) -> None:
         """Remember the IDs of records that were trained on."""
@@ -68,7 +70,7 @@ class OriginalIds:
     def flush(self) -> None:
         """Bring `values` up to date."""
         self._flush_buffer()
-        for feature in self._own:
+        for feature in self._value_features:
             self._merge_new_values(feature)
 
     def embeddings(self, feature: FidFeature, leading_weights: int) -> tuple[pa.Table, int]:
@@ -95,60 +97,71 @@ class OriginalIds:
         rows = []
         for shard in self._shards:
             table = shard.table(feature.table).export()
-            own = table.fids >> np.uint64(IDENTITY_BITS) == feature.slot
-            own &= table.fids & np.uint64(IDENTITY_MASK) != MISSING_IDENTITY
-            fids.append(table.fids[own])
-            rows.append(table.weights[own])
+            is_listed = table.fids >> np.uint64(IDENTITY_BITS) == feature.slot
+            is_listed &= table.fids & np.uint64(IDENTITY_MASK) != MISSING_IDENTITY
+            fids.append(table.fids[is_listed])
+            rows.append(table.weights[is_listed])
         return np.concatenate(fids), np.concatenate(rows)
 
     def _lookup_original_values(self, feature: FidFeature, fids: U64) -> tuple[Any, int]:
         """Return the original value of each feature ID, or null, and the number of nulls."""
         identities = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
-        parts: list[Any] = []
-        known: list[U64] = []
-        for other in self._own:
+
+        # Three sources are tried in turn: remembered values, stored strings, and integers that are their own IDs.
+        value_parts: list[Any] = []
+        fid_parts: list[U64] = []
+        for other in self._value_features:
             if other.slot == feature.slot and other.name in self.values:
-                parts.append(self.values[other.name])
-                known.append(self._hash_to_fids(other, parts[-1]))
-        left = ~np.isin(fids, np.concatenate([fids[:0], *known]))
+                value_parts.append(self.values[other.name])
+                fid_parts.append(self._hash_to_fids(other, value_parts[-1]))
+        is_unresolved = ~np.isin(fids, np.concatenate([fids[:0], *fid_parts]))
+
+        # If most of the other IDs are hashes, the few small ones are hashes too.
         is_integer = identities < _LIKELY_A_HASH
-        if left.any() and is_integer[left].mean() < 0.5:
+        if is_unresolved.any() and is_integer[is_unresolved].mean() < 0.5:
             is_integer[:] = False
+
         if filter_name_tables(table.name for table in self._shards[0].spec.tables):
             # The strings that a job stored with keep_names.
             names, _ = decode_names(fids, lambda table, of: self._client.pull({table: of})[table])
             texts = np.array(names, np.object_)
             is_integer = np.where(texts != "", texts == identities.astype(str), is_integer)
-            if (is_named := left & ~is_integer & (texts != "")).any():
-                known.append(fids[is_named])
-                parts.append(pa.array(texts[is_named], pa.string()))
-        left &= is_integer
-        if left.any() or not parts:
-            known.append(fids[left])
-            parts.append(arrow_array(identities[left]))
-        at = pc.index_in(arrow_array(fids), arrow_array(np.concatenate(known)))
-        values: Any = pa.concat_arrays(_unify_types(parts))
-        return values.take(at), at.null_count
+            is_named = is_unresolved & ~is_integer & (texts != "")
+            if is_named.any():
+                fid_parts.append(fids[is_named])
+                value_parts.append(pa.array(texts[is_named], pa.string()))
+
+        is_unresolved &= is_integer
+        if is_unresolved.any() or not value_parts:
+            fid_parts.append(fids[is_unresolved])
+            value_parts.append(arrow_array(identities[is_unresolved]))
+
+        indexes = pc.index_in(arrow_array(fids), arrow_array(np.concatenate(fid_parts)))
+        values: Any = pa.concat_arrays(_unify_types(value_parts))
+        return values.take(indexes), indexes.null_count
 
     def _flush_buffer(self) -> None:
         buffered = self._buffered
         self._buffered = []
         self._rows = 0
+        if not buffered:
+            return
         if self._features.computed:
             buffered = [self._features.with_computed_columns(batch)[0] for batch in buffered]
-        for feature in self._own if buffered else ():
+
+        for feature in self._value_features:
             parts = [batch.column(feature.column) for batch in buffered]
-            if any(part.type != parts[0].type for part in parts) or not _is_flat_column(
-                feature, parts[0]
-            ):
+            has_one_type = all(part.type == parts[0].type for part in parts)
+            if not (has_one_type and _is_flat_column(feature, parts[0])):
                 parts = _unify_types([self._fids_and_values(feature, part)[1] for part in parts])
+
             whole: Any = pa.chunked_array(parts)
-            if pt.is_integer(whole.type):
-                ends: Any = pc.min_max(whole).as_py()
-                if ends["min"] is None or 0 <= ends["min"] <= ends["max"] < _LIKELY_A_HASH:
-                    continue
+            if _are_their_own_ids(whole):
+                continue
+
             new = self._new[feature.name]
             new.append(self._fids_and_values(feature, whole.unique())[1])
+            # A merge reads all known values, so it waits until there are as many new ones.
             if sum(map(len, new)) > max(len(self.values.get(feature.name, ())), _BUFFERED_ROWS):
                 self._merge_new_values(feature)
 
@@ -158,8 +171,10 @@ class OriginalIds:
         self._new[feature.name] = []
         if not parts:
             return
-        parts += [self.values[feature.name]] if feature.name in self.values else []
+        if feature.name in self.values:
+            parts.append(self.values[feature.name])
         values: Any = pa.chunked_array(_unify_types(parts)).unique()
+
         fids = self._hash_to_fids(feature, values)
         is_held = np.any(
             [shard.table(feature.table).contains(fids) for shard in self._shards], axis=0
@@ -177,6 +192,14 @@ class OriginalIds:
     def _hash_to_fids(self, feature: ValueFeature, values: Any) -> U64:
         prefix = slot_prefix(feature.name, feature.slot)
         return column_fids(prefix, values, self._features.missing)
+
+
+def _are_their_own_ids(column: Any) -> bool:
+    """Return whether a column holds only small integers, which their feature IDs show."""
+    if not pt.is_integer(column.type):
+        return False
+    ends: Any = pc.min_max(column).as_py()
+    return ends["min"] is None or bool(0 <= ends["min"] <= ends["max"] < _LIKELY_A_HASH)
 
 
 def _is_flat_column(feature: ValueFeature, column: Any) -> bool:

@@ -28,7 +28,8 @@ SUM = "earlier-tables"
 _MOST_TABLES = 10_000
 # After this many calls with one table, further calls reuse the last pass numbers. The old offsets of
 # those passes move to _UNUSED_PASS, so that the sum of all offsets is preserved.
-_MOST_CALLS, _UNUSED_PASS = 16, 10**9
+_MOST_CALLS = 16
+_UNUSED_PASS = 10**9
 
 
 class PastTables:
@@ -44,34 +45,43 @@ class PastTables:
         first, *others = (shard.positions() for shard in self._shards)
         if any(other != first for other in others):
             return []  # a batch has reached only some shards, and must be resumed
+
         names = [name for name in first if name.startswith(TABLE_PREFIX)]
         positions = Counter(first)
         for name in names:
             self._offsets.setdefault(strip_pass_suffix(name), {})[pass_number(name)] = first[name]
             positions[partition_name_in_pass(SUM, pass_number(name))] += positions.pop(name)
+
         while len(self._offsets) > _MOST_TABLES:
             self._offsets.popitem(last=False)
-        for shard in self._shards if names else ():
-            _set_positions(shard, positions)
+        if names:
+            for shard in self._shards:
+                _set_positions(shard, positions)
         return names
 
     def restore_offsets(self, table: str, length: int, passes: int) -> int:
         """Restore a table's offsets in the shards, and return the total number of passes after this call.
 
-        length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
+        length: The table's last offset.
+        passes: The passes of one call. An unfinished call is completed.
         """
         offsets = self._offsets.pop(table, {})
-        done = 0
         per_shard = [_with_offsets(shard.positions(), {table: offsets}) for shard in self._shards]
+
+        passes_done = 0
         while all(
-            positions[partition_name_in_pass(table, done)] >= length for positions in per_shard
+            positions[partition_name_in_pass(table, passes_done)] >= length
+            for positions in per_shard
         ):
-            done += 1
-        calls = min(done // passes, _MOST_CALLS)
+            passes_done += 1
+
+        calls_done = passes_done // passes
+        calls = min(calls_done, _MOST_CALLS)
         for shard, positions in zip(self._shards, per_shard, strict=True):
-            for number in range(calls * passes, done + 1) if calls < done // passes else ():
-                reused = positions.pop(partition_name_in_pass(table, number), 0)
-                positions[partition_name_in_pass(SUM, _UNUSED_PASS)] += reused
+            if calls_done > _MOST_CALLS:
+                for number in range(calls * passes, passes_done + 1):
+                    reused = positions.pop(partition_name_in_pass(table, number), 0)
+                    positions[partition_name_in_pass(SUM, _UNUSED_PASS)] += reused
             _set_positions(shard, positions)
         return (calls + 1) * passes
 
@@ -81,14 +91,16 @@ class PastTables:
 
 
 def _with_offsets(positions: Positions, tables: Mapping[str, Mapping[int, int]]) -> Counter[str]:
-    found = Counter(positions)
+    """Return the positions with the tables' offsets moved out of the sums, into their own partitions."""
+    restored = Counter(positions)
     for table, offsets in tables.items():
         for number, offset in offsets.items():
-            found[partition_name_in_pass(table, number)] = offset
-            found[total := partition_name_in_pass(SUM, number)] -= offset
-            if not found[total]:
-                del found[total]
-    return found
+            restored[partition_name_in_pass(table, number)] = offset
+            total = partition_name_in_pass(SUM, number)
+            restored[total] -= offset
+            if not restored[total]:
+                del restored[total]
+    return restored
 
 
 def _set_positions(shard: Shard, positions: Positions) -> None:

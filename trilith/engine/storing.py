@@ -50,9 +50,11 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     for shard in shards:  # the model may be saved to another store
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
+
     deletions = read_deletions(location)
     if deletions.ids and manifest.worker:
         manifest = replace(manifest, worker=without_deleted_groups(manifest.worker, deletions.ids))
+
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.adopt_deletions(deletions.as_of(manifest.at.epoch))
     engine.adopt_recent_examples(read_intact_examples(location))
@@ -68,20 +70,21 @@ def warm_start_engine(
     spec, start = plan_warm_start(spec, init_from, ())
     for line in start.reported[1:]:
         notify(line)
+
     with TemporaryDirectory(prefix="trilith-") as folder:
         location = open_location(folder)
         memory_bytes = CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), _warnings(notify), memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
+
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
     if isinstance(start, StoreStart):
         deletions = read_deletions(open_location(start.url))
         engine.adopt_deletions(deletions.as_of(start.manifest.at.epoch))
     else:
         for name in init_from.embeddings or ():
-            engine.ids.add_values(
-                name, [ids for _, _, ids, _, _ in start.read(name, only_ids=True)]
-            )
+            chunks = start.read(name, only_ids=True)
+            engine.ids.add_values(name, [chunk.original_ids for chunk in chunks])
         engine.match_import = lambda plan: start.report_matches(plan, _warnings(notify))
     return engine
 
@@ -105,27 +108,27 @@ def save_engine_to_store(
         location = open_location(url)
         catalog = CheckpointCatalog(location)
         at = Cursor(catalog.newest_cursor().epoch + 1, store.generation)
-        found = catalog.take_inventory()
+        inventory = catalog.take_inventory()
         saves = {
             manifest.at: _record_count(manifest)
-            for manifest in found.manifests.values()
+            for manifest in inventory.manifests.values()
             if _is_saved_model(manifest)
         }
-        if (
-            not overwrite
-            and found.newest_manifest
-            and _is_checkpoint_ahead(found.newest_manifest, engine, url, saves.values())
-        ):
-            snapshot = f"replaced-{found.newest_manifest.at.epoch}"
-            create_snapshot(catalog, snapshot, found.newest_manifest.at, now_us=clock.now_us())
+        newest = inventory.newest_manifest
+        if not overwrite and newest and _is_checkpoint_ahead(newest, engine, url, saves.values()):
+            snapshot = f"replaced-{newest.at.epoch}"
+            create_snapshot(catalog, snapshot, newest.at, now_us=clock.now_us())
+
         store.start_writer(
             spec.shards,
             [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
             None,
         )
-        if (deletions := store.read_deletions().with_ids(engine.deletions.ids)).ids:
+        deletions = store.read_deletions().with_ids(engine.deletions.ids)
+        if deletions.ids:
             store.save_deletions(deletions.as_of(0))  # this model may have their rows
         engine.purge_deleted_ids()
+
         headers = {}
         n_bytes = 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
@@ -141,14 +144,17 @@ def save_engine_to_store(
             n_bytes += write_block(location, block)
             headers[block.shard] = replace(block, tables={})
             rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
+
         worker = engine.ledger.state().encode()
         _save_withdrawals(engine, store)
         store.save_recent_examples(engine.recent_examples())
         written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
         store.save_definition(definition)
         engine.stored[os.path.realpath(url)] = _record_count(written)
+
         yield snapshot
-        kept = () if overwrite else found.manifests.keys() - saves.keys()
+
+        kept = () if overwrite else inventory.manifests.keys() - saves.keys()
         with store.maintenance_paused():
             prune(catalog, KeepSection.only(checkpoints=1), now_us=clock.now_us(), pinned=kept)
     finally:
@@ -160,14 +166,22 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     current = engine.withdrawals.current
     stored = store.read_withdrawals()
     earlier = engine.stored_withdrawals
-    is_own = earlier.look_up(current.keys)[1] != current.times_us
-    is_gone = current.look_up(earlier.keys)[1] < 0
+
+    # look_up() gives a negative time for a key that it lacks.
+    earlier_times_us = earlier.look_up(current.keys)[1]
+    current_times_us = current.look_up(earlier.keys)[1]
+    is_changed = earlier_times_us != current.times_us
+    is_gone = current_times_us < 0
+
     changes = [
         WithdrawalChange(earlier.keys[is_gone], False, earlier.times_us[is_gone]),
         WithdrawalChange(current.keys, current.is_withdrawn, current.times_us),
-        WithdrawalChange(current.keys[is_own], current.is_withdrawn[is_own], only_reverses=True),
+        WithdrawalChange(
+            current.keys[is_changed], current.is_withdrawn[is_changed], only_reverses=True
+        ),
     ]
-    if (merged := stored.apply(changes)) is not stored:
+    merged = stored.apply(changes)
+    if merged is not stored:
         store.save_withdrawals(merged)
     engine.stored_withdrawals = current
 
@@ -185,12 +199,14 @@ def _is_checkpoint_ahead(
     newest: Manifest, engine: Engine, url: str, saves: Collection[int]
 ) -> bool:
     """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
-    if (known := engine.stored.get(os.path.realpath(url))) is not None:
-        return known != _record_count(newest)
-    own = engine.tables.checkpoint_positions(engine.shards[0])
+    last_seen_records = engine.stored.get(os.path.realpath(url))
+    if last_seen_records is not None:
+        return last_seen_records != _record_count(newest)
+
+    trained = engine.tables.checkpoint_positions(engine.shards[0])
     stored = load_retired_offsets(open_location(url), newest.positions)
-    has_more = any(offset > own.get(name, 0) for name, offset in stored.items())
-    is_related = any(own.get(name) for name in stored)
+    has_more = any(offset > trained.get(name, 0) for name, offset in stored.items())
+    is_related = any(trained.get(name) for name in stored)
     return has_more and (is_related or _record_count(newest) not in saves)
 
 

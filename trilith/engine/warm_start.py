@@ -47,8 +47,10 @@ if TYPE_CHECKING:
 class StoreStart:
     """A description of how a new model is initialized from another model's checkpoint, `manifest`.
 
-    url: The other model's store. shards: The specs of the new model's shards.
-    reset: The names of the parts that are not copied. reported: Log lines that describe what is copied.
+    url: The other model's store.
+    shards: The specs of the new model's shards.
+    reset: The names of the parts that are not copied.
+    reported: Log lines that describe what is copied.
     worker: The first worker state if the job resumes the other model's stream, or else empty.
     """
 
@@ -76,6 +78,7 @@ def plan_warm_start(
 
         spec = spec.with_pinned_encoders()
         return spec, FileImport(spec, wanted)
+
     location = open_location(wanted.url)
     catalog = CheckpointCatalog(location)
     warnings: list[str] = []
@@ -90,6 +93,7 @@ def plan_warm_start(
             f"store {where} holds no model to start from; init_from needs the store of a job that has "
             "trained"
         )
+
     stored = manifest.description
     dropped = frozenset(reset)
     resumes = wanted.resume
@@ -97,27 +101,31 @@ def plan_warm_start(
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
         fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=not resumes))
         job = describe_model(fitted.shards)
-        found = transfer_differences(stored, job, dropped, resumes=resumes)
-        if not found.reset_model_parts:
+        remaining = transfer_differences(stored, job, dropped, resumes=resumes)
+        if not remaining.reset_model_parts:
             break
-        dropped |= found.reset_model_parts
-    named = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
+        dropped |= remaining.reset_model_parts
+
+    all_differences = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
     reported = (
         f"starting from checkpoint {manifest.at.epoch} of {where}",
         *warnings,
-        *named.messages(),
+        *all_differences.messages(),
     )
+
     worker = b""
     if resumes:
-        for name, offset in manifest.positions.items():
-            if manifest.positions.get(partition_name_in_pass(name, LABELS), offset) < offset:
-                advice = "finish that job's replay with its label delay, or remove init_from.resume"
-                raise SpecError(f"labels are still waiting in store {where}; {advice}")
+        _check_no_waiting_labels(manifest, where)
+
         # The tables of a feed's scorer hold its catalog, so they cannot start empty.
-        renewed = (dropped - scorer_tables(stored, job)).union(found.new_state)
+        renewed = (dropped - scorer_tables(stored, job)).union(remaining.new_state)
         # A module's variables that do not fit start fresh, and `reported` lists them.
         unfit = module_change(stored, job, renewed).problems()
-        problems = [p for p in find_incompatibilities(stored, job, renewed) if p not in unfit]
+        problems = [
+            problem
+            for problem in find_incompatibilities(stored, job, renewed)
+            if problem not in unfit
+        ]
         if problems:
             raise IncompatibleModelError(where, [*problems, "or remove init_from.resume"])
 
@@ -134,6 +142,13 @@ def plan_warm_start(
     return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported, worker)
 
 
+def _check_no_waiting_labels(manifest: Manifest, where: str) -> None:
+    for name, offset in manifest.positions.items():
+        if manifest.positions.get(partition_name_in_pass(name, LABELS), offset) < offset:
+            advice = "finish that job's replay with its label delay, or remove init_from.resume"
+            raise SpecError(f"labels are still waiting in store {where}; {advice}")
+
+
 def write_warm_start(
     start: WarmStart,
     location: Location,
@@ -148,7 +163,10 @@ def write_warm_start(
     """
     if not isinstance(start, StoreStart):
         return start.write(location, at, notify)
-    source, other, specs = open_location(start.url), start.manifest, start.shards
+
+    source = open_location(start.url)
+    other = start.manifest
+    specs = start.shards
     progress = ThrottledProgress("copying the source model", notify)
     transfer = TransferFilter(other, specs, start.reset, resumes=bool(start.worker))
     if start.worker:
@@ -163,10 +181,11 @@ def write_warm_start(
 
     chains = tuple(replace(chain, positions=copied(chain.positions)) for chain in other.shards)
     manifest = replace(other, shards=chains, positions=copied(other.positions))
+
     damaged = set[str]()
     while True:
         try:
-            made, n_bytes = reshard_bases(
+            new_chains, n_bytes = reshard_bases(
                 location,
                 manifest,
                 len(specs),
@@ -178,18 +197,18 @@ def write_warm_start(
             )
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
-            way = CheckpointCatalog(source).manifest_avoiding_damage(manifest, damaged)
-            if way is None:
+            intact = CheckpointCatalog(source).manifest_avoiding_damage(manifest, damaged)
+            if intact is None:
                 raise
             notify(f"{error}; restoring from other files")
-            manifest = way
+            manifest = intact
         else:
             return replace(
                 manifest,
                 at=at,
                 model=specs[0].model,
                 description=describe_model(specs),
-                shards=made,
+                shards=new_chains,
                 ingest_us=None,
                 bytes_written=n_bytes,
                 worker=start.worker,
