@@ -134,3 +134,20 @@ def test_a_feed_with_another_attribute_keeps_its_click_regression(tmp_path):
     assert before.any()
     assert len(after) > len(before)
     assert sorted(after[after != 0]) == sorted(before[before != 0])
+
+
+@pytest.mark.parametrize(
+    "slates",
+    ["off", {"column": "user", "items": ["item"]}, {"column": "user"}],
+    ids=["no slates", "listed items", "inferred items"],
+)
+def test_a_renamed_feature_keeps_its_automatic_statistics(tmp_path, slates):
+    keys = {"statistics": "auto", "slates": slates}
+    features = [{**USER, "slot": 7}, ITEM]
+    trained(tmp_path / "same", features, **keys)
+    shutil.copytree(tmp_path / "same", tmp_path / "renamed")
+    expected = trained(tmp_path / "same", features, count=3_200, **keys)
+
+    features[0] |= {"name": "visitor", "column": "user"}
+    renamed = trained(tmp_path / "renamed", features, count=3_200, **keys)
+    assert renamed == pytest.approx(expected, abs=1e-3)

@@ -10,8 +10,10 @@ from trilith.job.model_recipe import SlateRoles
 from trilith.job.recipe.examples import has_event_time
 from trilith.job.schema.slates import SlatesSection
 from trilith.model.columns.values import to_identifiers
+from trilith.model.features import describe_features
 from trilith.model.features.slates import slate_keys
 from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.ps.features import Features, renamed_features
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -55,6 +57,7 @@ def decide_slate_roles(
 
     if inputs.stored is not None and inputs.stored.statistics.value is not None:
         roles = inputs.stored.statistics.value.roles
+        roles = _with_current_names(roles, inputs.stored_features or (), features)
         items = tuple(name for name in roles.items if name in id_features)
         shared = tuple(name for name in roles.shared if name in id_features)
         return SlateRoles(items, shared, roles.who if roles.who in id_features else None)
@@ -65,6 +68,17 @@ def decide_slate_roles(
             inputs.job, features, list(id_features.values()), slates.column, inputs.sample
         )
     return observed or SlateRoles(tuple(id_features))
+
+
+def _with_current_names(roles: SlateRoles, stored: Features, features: FeatureSpec) -> SlateRoles:
+    """Return a checkpoint's roles under the job's names, so that a renamed feature keeps its role."""
+    renamed = renamed_features(stored, describe_features(features))
+    new_names = {old: new for new, old in renamed.items()}
+    return SlateRoles(
+        items=tuple(new_names.get(name, name) for name in roles.items),
+        shared=tuple(new_names.get(name, name) for name in roles.shared),
+        who=None if roles.who is None else new_names.get(roles.who, roles.who),
+    )
 
 
 def _observed_roles(
