@@ -231,7 +231,7 @@ def test_a_problem_of_many_columns_is_explained_three_times(tmp_path: Path) -> N
         pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}),
         pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}),
     ]
-    *placeholders, spaces = check_values(spec, chunks)
+    *placeholders, spaces = (note.text for note in check_values(spec, chunks))
     assert ["'-1' in 10 of 40" in note for note in placeholders] == [True] * 3
     assert placeholders[-1].endswith(f"the same problem: {', '.join(names[3:])}")
     assert spaces.startswith("c49 has spaces")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import shlex
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,9 +14,11 @@ from trilith.cli.output_files import check_not_input, write_output
 from trilith.job.opening.formats import FORMATS_TEXT
 
 if TYPE_CHECKING:
-    from trilith.tools.init.drafter import Draft
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.tools.init.drafter import Draft, Options
 
-_GUESSES, _FORMAT = "Override a guess", "Override the file format"
+_GUESSES = "Override a guess"
+_FORMAT = "Override the file format"
 _RECOMMENDER = "Override a guess for a recommender"
 _CATALOG = "Describe a catalog"
 
@@ -190,30 +190,22 @@ def init(
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
       trilith init clicks.csv --label clicked --online --places 3 && trilith serve job.yaml
     """
-    from trilith.base.clock import SystemClock
-    from trilith.base.jit.compilation import on_first_compile
     from trilith.base.redaction import redact_url
+    from trilith.cli.init_report import report_draft
     from trilith.cli.terminal.console import make_console
     from trilith.ingest.sources.items.shop_exports import shop_exports
-    from trilith.job.opening.catalog import count_catalog
     from trilith.job.planner import resolve_job_config
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
-    from trilith.tools.init.draft import add_pair_counts, draft_job
+    from trilith.tools.init.draft import draft_job
     from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
-    from trilith.tools.init.exploration import add_exploration
     from trilith.tools.init.log_and_catalog import without_catalog
     from trilith.tools.init.text_format import FormatOptions
-    from trilith.tools.init.trial import try_draft
 
-    if any("=" not in option for option in kind or ()):
-        raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
-    if any("=" not in option for option in (*(hidden or ()), *(sold_out or ()))):
-        raise typer.BadParameter("write COLUMN=VALUE", param_hint="--hidden or --sold-out")
-    weight_columns = [given for given in weight or () if "=" not in given]
-    if len(weight_columns) > 1:
-        raise typer.BadParameter("give one column, or TYPE=NUMBER", param_hint="--weight")
+    kinds = _parse_kinds(kind or [])
+    _check_row_rules(hidden, sold_out)
+    weight_column, event_weights = _parse_weights(weight or [])
     options = Options(
         source=FormatOptions(
             file_format,
@@ -229,14 +221,14 @@ def init(
         time_format=time_format,
         keep=keep or (),
         drop=drop or (),
-        kinds={option.rpartition("=")[0]: option.rpartition("=")[2] for option in kind or ()},
+        kinds=kinds,
         model=model,
         item=item,
         user=user,
         guest=guest,
         event=event,
-        weight=next(iter(weight_columns), None),
-        weights=dict(_parse_weight(given) for given in weight or () if "=" in given),
+        weight=weight_column,
+        weights=event_weights,
         repeats=repeats,
         online=online,
         catalog=catalog,
@@ -246,183 +238,144 @@ def init(
         hidden=hidden or (),
         sold_out=sold_out or (),
     )
+
     with exit_on_error(redact_url(data), as_json=as_json):
         if export not in (None, "none") and export not in shop_exports():
             raise InitError(f"unknown --export {export}; use one of {', '.join(shop_exports())}")
-        if output.exists() and not force:
-            raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
-        if output.exists() and Path(data).exists() and output.samefile(data):
-            raise InitError("--output is the data file; choose another name")
-        if output.exists():
-            check_not_input(output, Path(), data, catalog)
+        _check_output(output, data, catalog, force=force)
+
         with make_console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
         if keep_going:
             draft.sections.setdefault("train", {})["max_unusable"] = None
         name = name or job_text.job_name(data, output.parent, online=online)
-        draft = offline = job_text.add_paths(draft, data, output.parent, name)
-        if online:
-            draft = job_text.make_closed_loop(draft, name, window, SystemClock().now_us())
-        if online and draft.label is not None:
-            draft = add_exploration(draft, options, places)
-        elif places > 1:
-            raise InitError("--places needs --online and a label; leave it out")
-        if model is None:
-            draft = add_pair_counts(draft)
+        offline = job_text.add_paths(draft, data, output.parent, name)
+        draft = _complete_draft(offline, options, name, window, places)
+
         text = job_text.render_job_file(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve_job_config(job)
-        with make_console(stderr=True).status("reading the catalog", spinner="line"):
-            counts = count_catalog(job)
-        if options.has_catalog_rules and counts is None:
-            raise InitError(
-                "--export, --parent, --hidden and --sold-out describe a catalog; give --online, and "
-                "--item or --catalog"
-            )
-        notes = list(draft.notes)
-        # A new closed loop has no examples yet, and a text encoder needs a download.
-        base = without_catalog(offline) if online else draft
-        plain = [feature for feature in base.features if feature.entry["kind"] != "text"]
-        if plain and not draft.is_catalog:
-            tried = replace(base, features=plain, notes=notes)
-            tried_text = job_text.render_job_file(tried, name, output.name)
-            job = parse_job(tried_text, file=str(output), folder=output.parent.absolute())
-            output.parent.mkdir(parents=True, exist_ok=True)  # the job's paths start there
-            status = make_console(stderr=True).status("trying the job on a sample", spinner="line")
-            with status, on_first_compile(status.update):
-                summary, notes = try_draft(tried, job, SystemClock(), keep_going=keep_going)
-            without = "without text features, " if len(plain) < len(base.features) else ""
-            draft = replace(draft, reasons=draft.reasons | {"trial": without + summary})
-        elif not draft.is_catalog:
-            notes.append("the job was not tried, because its text encoder needs a download")
+        catalog_counts = _count_catalog(job, options)
+
+        if not draft.is_catalog:
+            # A new closed loop has no examples yet, so the trial trains on the file.
+            trainable = without_catalog(offline) if online else draft
+            draft = _add_trial(draft, trainable, name, output, keep_going=keep_going)
         write_output(output, text)
-    store = job_text.store_path(name)
-    if (output.parent / store).exists():
-        notes.append(f"the job will resume from {store}; to train a new model, give another --name")
-    command = f"trilith {'serve' if online else 'train'} {shlex.quote(str(output))}"
-    if as_json:
-        result = _draft_to_json(draft, name, output, notes, command) | {"catalog": counts}
-        typer.echo(json.dumps(result, indent=2))
-    else:
-        _print_draft(draft, output, notes, command, counts)
+
+    report_draft(draft, name, output, catalog_counts, online=online, as_json=as_json)
 
 
-def _parse_weight(given: str) -> tuple[str, float]:
-    name, _, number = given.rpartition("=")
+def _check_output(output: Path, data: str, catalog: str | None, *, force: bool) -> None:
+    """Reject an existing output file, unless --force is given and the file is no input."""
+    from trilith.tools.init.errors import InitError
+
+    if not output.exists():
+        return
+    if not force:
+        raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
+    if Path(data).exists() and output.samefile(data):
+        raise InitError("--output is the data file; choose another name")
+    check_not_input(output, Path(), data, catalog)
+
+
+def _complete_draft(draft: Draft, options: Options, name: str, window: str, places: int) -> Draft:
+    """Add the closed loop, exploration and pair counts, as far as they apply."""
+    from trilith.base.clock import SystemClock
+    from trilith.tools.init.closed_loop import make_closed_loop
+    from trilith.tools.init.draft import add_pair_counts
+    from trilith.tools.init.errors import InitError
+    from trilith.tools.init.exploration import add_exploration
+
+    if options.online:
+        draft = make_closed_loop(draft, name, window, SystemClock().now_us())
+    if options.online and draft.label is not None:
+        draft = add_exploration(draft, options, places)
+    elif places > 1:
+        raise InitError("--places needs --online and a label; leave it out")
+    if options.model is None:
+        draft = add_pair_counts(draft)
+    return draft
+
+
+def _count_catalog(job: LoadedJob, options: Options) -> dict[str, Any] | None:
+    from trilith.cli.terminal.console import make_console
+    from trilith.job.opening.catalog import count_catalog
+    from trilith.tools.init.errors import InitError
+
+    with make_console(stderr=True).status("reading the catalog", spinner="line"):
+        counts = count_catalog(job)
+    if options.has_catalog_rules and counts is None:
+        raise InitError(
+            "--export, --parent, --hidden and --sold-out describe a catalog; give --online, and "
+            "--item or --catalog"
+        )
+    return counts
+
+
+def _add_trial(
+    draft: Draft, trainable: Draft, name: str, output: Path, *, keep_going: bool
+) -> Draft:
+    """Try `trainable` on its sample, and return `draft` with the result and the notes of the trial."""
+    from trilith.base.clock import SystemClock
+    from trilith.base.jit.compilation import on_first_compile
+    from trilith.cli.terminal.console import make_console
+    from trilith.job.data_notes.note import Note, NoteKind
+    from trilith.job.schema.job_file import parse_job
+    from trilith.tools.init.job_text import render_job_file
+    from trilith.tools.init.trial import try_draft
+
+    features = [feature for feature in trainable.features if feature.entry["kind"] != "text"]
+    if not features:
+        text = "the job was not tried, because its text encoder needs a download"
+        return replace(draft, notes=[*draft.notes, Note(NoteKind.TRIAL, text)])
+
+    tried = replace(trainable, features=features, notes=draft.notes)
+    text = render_job_file(tried, name, output.name)
+    job = parse_job(text, file=str(output), folder=output.parent.absolute())
+    output.parent.mkdir(parents=True, exist_ok=True)  # the job's paths start there
+    status = make_console(stderr=True).status("trying the job on a sample", spinner="line")
+    with status, on_first_compile(status.update):
+        summary, notes = try_draft(tried, job, SystemClock(), keep_going=keep_going)
+
+    if len(features) < len(trainable.features):
+        summary = f"without text features, {summary}"
+    return replace(draft, reasons=draft.reasons | {"trial": summary}, notes=notes)
+
+
+def _parse_kinds(options: list[str]) -> dict[str, str]:
+    kinds = {}
+    for option in options:
+        if "=" not in option:
+            raise typer.BadParameter(
+                "write COLUMN=KIND, such as zip=categorical", param_hint="--kind"
+            )
+        column, _, kind = option.rpartition("=")
+        kinds[column] = kind
+    return kinds
+
+
+def _check_row_rules(hidden: list[str] | None, sold_out: list[str] | None) -> None:
+    rules = (hidden or []) + (sold_out or [])
+    if any("=" not in rule for rule in rules):
+        raise typer.BadParameter("write COLUMN=VALUE", param_hint="--hidden or --sold-out")
+
+
+def _parse_weights(options: list[str]) -> tuple[str | None, dict[str, float]]:
+    """Split the values of --weight into the column of example weights and the weights by type of event."""
+    columns = [option for option in options if "=" not in option]
+    if len(columns) > 1:
+        raise typer.BadParameter("give one column, or TYPE=NUMBER", param_hint="--weight")
+    event_weights = dict(_parse_weight(option) for option in options if "=" in option)
+    return next(iter(columns), None), event_weights
+
+
+def _parse_weight(option: str) -> tuple[str, float]:
+    name, _, number = option.rpartition("=")
     with suppress(ValueError):
-        if name and -1 <= (weight := float(number)) <= 100:
+        weight = float(number)
+        if name and -1 <= weight <= 100:
             return name, int(weight) if weight.is_integer() else weight
     raise typer.BadParameter(
         "write TYPE=NUMBER with a number from -1 to 100, such as purchase=5", param_hint="--weight"
     )
-
-
-def _print_draft(
-    draft: Draft, output: Path, notes: list[str], command: str, counts: dict[str, Any] | None
-) -> None:
-    from rich.text import Text
-
-    from trilith.base.formatting import limit_similar
-    from trilith.cli.terminal.console import make_console
-    from trilith.tools.init.features import UNSURE
-    from trilith.tools.init.job_text import (
-        example_commands,
-        excluded_column_lines,
-        group_numbered_features,
-    )
-
-    screen = make_console()
-
-    def print_line(heading: str, text: str) -> None:
-        screen.print(Text.assemble((f"{heading:10}", "bold"), text), soft_wrap=True)
-
-    def format_settings(section: dict[str, Any]) -> str:
-        shown = {key: value for key, value in section.items() if key not in ("path", "columns")}
-        return ", ".join(
-            f"{key} {value if key == 'format' else json.dumps(value)}"
-            for key, value in shown.items()
-        )
-
-    sections = draft.sections
-    reasons = draft.reasons
-    read = "all" if draft.sample.is_complete else "a sample of"
-    print_line(
-        "data",
-        f"{format_settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
-    )
-    if counts is not None:
-        print_line(
-            "catalog",
-            f"{counts['export'] or 'unknown'} export; {counts['items']:,} items from {counts['rows']:,} "
-            f"rows: {counts['variants']:,} variants, {counts['hidden']:,} hidden, "
-            f"{counts['sold_out']:,} sold out, {counts['skipped']:,} skipped",
-        )
-        print_line(
-            "",
-            "to correct this, give --export, --item, --parent, --hidden, --sold-out or --available",
-        )
-    if draft.label is not None:
-        label = draft.label.section or {}
-        rule = f" {label['positive_if']}" if "positive_if" in label else ""
-        print_line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
-    if "weight" in sections:
-        print_line("weight", f"{sections['weight']['column']}: {reasons['weight']}")
-    time = sections.get("event_time", {})
-    unit = f" (--time-format {time['unit']})" if "unit" in time else ""
-    column = f"{time['column']}{unit}: " if "column" in time else ""
-    print_line(
-        "time",
-        column
-        + reasons.get(
-            "event_time", "the time of each request" if draft.label else "when each event arrives"
-        ),
-    )
-    runs = list(group_numbered_features(draft.features))
-    shown = limit_similar(runs, lambda run: (run[0]["kind"], run[1].endswith(UNSURE)))
-    width = max(len(entry["name"]) for (entry, _), _ in shown)
-    for at, ((entry, reason), omitted) in enumerate(shown):
-        print_line(
-            "" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}"
-        )
-        if omitted:
-            noun = "guesses" if reason.endswith(UNSURE) else "entries"
-            print_line("", f"  and {len(omitted):,} more {entry['kind']} {noun} in {output}")
-    for at, text in enumerate(excluded_column_lines(draft)):
-        print_line("" if at else "left out", text)
-    print_line("model", f"{sections['model']['kind']}: {reasons['model']}")
-    for key in ("repeats", "weights"):
-        if key in sections["model"]:
-            print_line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
-    if "pairs" in sections:
-        print_line("pairs", reasons["pairs"])
-    if "bandit" in sections:
-        print_line("bandit", f"{format_settings(sections['bandit'])}: {reasons['bandit']}")
-    if "trial" in reasons:
-        print_line("trial", reasons["trial"])
-    if "join" in sections:
-        print_line("join", reasons["join"])
-    for keyword, _, call in example_commands(draft):
-        print_line(keyword, call)
-    for note in notes:
-        print_line("note", note)
-    screen.print(f"\nWrote {output}. Next: {command}", soft_wrap=True)
-
-
-def _draft_to_json(
-    draft: Draft, name: str, output: Path, notes: list[str], command: str
-) -> dict[str, Any]:
-    return {
-        "file": str(output),
-        "records": len(draft.sample.records),
-        "is_complete": draft.sample.is_complete,
-        "job": {
-            "job": name,
-            **draft.sections,
-            "features": [feature.entry for feature in draft.features],
-        },
-        "reasons": draft.reasons
-        | {"features": {feature.entry["name"]: feature.reason for feature in draft.features}},
-        "left_out": [asdict(entry) for entry in draft.left_out],
-        "notes": notes,
-        "next": command,
-    }

@@ -246,7 +246,7 @@ def test_a_log_without_times_is_no_catalog(ids):
 
 def test_a_guessed_label_comes_with_the_option_for_a_feed():
     draft = draft_of("user,item,rating", (f"{n // 3},{n % 7},{n % 5 + 1}" for n in range(60)))
-    assert "--model recommender" in draft.notes[-1]
+    assert "--model recommender" in draft.notes[-1].text
 
 
 def test_a_comma_in_a_few_names_makes_no_list():

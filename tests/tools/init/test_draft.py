@@ -115,7 +115,7 @@ def test_a_header_with_one_field_less_names_the_columns(tmp_path, name):
 def test_a_label_that_is_guessed_for_lack_of_a_header_is_noted(tmp_path, label, is_noted):
     (tmp_path / "log.csv").write_bytes(FILES["headerless.csv"])
     draft, _ = draft_and_validate(tmp_path / "log.csv", label=label)
-    assert any("c4 is only a guess" in note for note in draft.notes) == is_noted
+    assert any("c4 is only a guess" in note.text for note in draft.notes) == is_noted
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):
@@ -306,7 +306,7 @@ def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
     draft, _ = draft_from_columns(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
     assert set(kinds(draft)) == {"user", "price", *HONEST}
-    assert any(note.startswith("affinity may leak") for note in draft.notes)
+    assert any(note.text.startswith("affinity may leak") for note in draft.notes)
 
 
 def test_rating_and_its_thresholded_label_are_detected_as_leaks(tmp_path):
@@ -362,7 +362,7 @@ def test_other_columns_are_weights_only_if_given(tmp_path):
     columns = {"count": random(5).integers(1, 50, N) + 20 * Y}
     draft, _ = draft_from_columns(tmp_path, columns)
     assert "count" in kinds(draft)
-    assert any("--weight count" in note for note in draft.notes)
+    assert any("--weight count" in note.text for note in draft.notes)
     draft, _ = draft_from_columns(tmp_path, columns, weight="price")
     assert draft.sections["weight"] == {"column": "price"}
     assert "price" not in kinds(draft)
@@ -423,7 +423,7 @@ def test_a_leak_with_a_unit_is_left_out(tmp_path):
 
 def test_advice_quotes_a_name_with_spaces(tmp_path):
     draft, _ = draft_from_columns(tmp_path, {"daily use": 2 * Y + random(3).normal(size=N)})
-    assert any(note.endswith("--drop 'daily use'") for note in draft.notes)
+    assert any(note.text.endswith("--drop 'daily use'") for note in draft.notes)
 
 
 @pytest.mark.parametrize(
@@ -454,4 +454,6 @@ def test_a_history_is_not_the_item_of_a_recommender(tmp_path):
 def test_a_label_that_is_guessed_by_its_position_comes_with_the_alternative(tmp_path):
     rows = np.column_stack([random(0).integers(300, size=(N, 2)), random(1).integers(1, 6, N)])
     np.savetxt(tmp_path / "visits.txt", rows, "%d", "\t")
-    assert "--model recommender" in draft_job(str(tmp_path / "visits.txt"), Options()).notes[-1]
+    assert (
+        "--model recommender" in draft_job(str(tmp_path / "visits.txt"), Options()).notes[-1].text
+    )

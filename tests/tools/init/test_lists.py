@@ -17,6 +17,7 @@ from trilith.job.schema.job_file import parse_job
 from trilith.model.features import IdSequence, MultiValued
 from trilith.model.features.rows import InputRows
 from trilith.tools.init import job_text
+from trilith.tools.init.closed_loop import make_closed_loop
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.exploration import add_exploration
 
@@ -129,7 +130,7 @@ def test_declared_padding_is_no_placeholder(tmp_path):
 
 def test_a_closed_loop_keeps_the_weights(tmp_path):
     draft, _ = draft_from_columns(tmp_path, {"item": ITEMS, "x": WEIGHTED["map"]}, online=True)
-    draft = add_exploration(job_text.make_closed_loop(draft, "j", "1m", 2 * 10**15), Options(), 3)
+    draft = add_exploration(make_closed_loop(draft, "j", "1m", 2 * 10**15), Options(), 3)
     text = job_text.render_job_file(draft, "j", "job.yaml")
     assert "weights: x" in text
     assert parse_job(text, folder=tmp_path).settings.bandit is None

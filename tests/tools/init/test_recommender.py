@@ -54,7 +54,7 @@ def test_columns_without_names_are_taken_in_order(tmp_path):
     draft, _ = draft_and_validate(path)
     assert (draft.sections["model"]["user"], draft.item) == ("c1", "c2")
     assert draft.sections["event_time"] == {"records_per_s": 1}
-    assert "c1 is the user" in draft.notes[0]
+    assert "c1 is the user" in draft.notes[0].text
 
 
 def test_a_constant_date_does_not_hide_that_the_items_are_sorted(tmp_path):
@@ -101,7 +101,7 @@ def test_event_types_get_weights(tmp_path):
     draft = draft_from_columns(tmp_path, {"event_type": TYPES})
     usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}
     assert draft.sections["model"]["weights"] == usual
-    assert "weight 1: zoom" in draft.notes[0]
+    assert "weight 1: zoom" in draft.notes[0].text
     draft = draft_from_columns(tmp_path, {"event_type": TYPES}, weights={"zoom": 2})
     assert (draft.sections["model"]["weights"], draft.notes) == (usual | {"zoom": 2}, [])
     assert (
@@ -116,8 +116,8 @@ def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
     columns = {"event": np.resize([*usual], N), "Menge": np.resize([1, 2, 12, 30, 7, -2], N)}
     draft = draft_from_columns(tmp_path, columns, model="recommender")
     assert draft.sections["model"]["weights"] == usual
-    assert "weight 0: order_declined; give --weight" in draft.notes[0]
-    assert "Menge is negative in 100" in draft.notes[1]
+    assert "weight 0: order_declined; give --weight" in draft.notes[0].text
+    assert "Menge is negative in 100" in draft.notes[1].text
 
 
 def test_order_fields_are_not_attributes_if_most_users_are_missing(tmp_path):
@@ -125,7 +125,7 @@ def test_order_fields_are_not_attributes_if_most_users_are_missing(tmp_path):
     columns["city"] = [f"c{user % 4}" for user in USERS]
     draft = draft_from_columns(tmp_path, columns, model="recommender")
     assert {*kinds(draft)} == {"user", "item"}
-    assert "--guest" in draft.notes[0]
+    assert "--guest" in draft.notes[0].text
 
 
 def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
@@ -133,7 +133,7 @@ def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
     (tmp_path / "log.csv").write_text("".join(lines))
     draft, _ = draft_and_validate(tmp_path / "log.csv")
     assert (draft.sections["model"]["user"], draft.item) == ("c3", "c4")
-    assert "c1 has no time of day" in draft.notes[1]
+    assert "c1 has no time of day" in draft.notes[1].text
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_the_same_item_on_a_later_day_is_a_return_even_without_another_item_betw
 )
 def test_unusable_dates_get_their_reason_and_the_log_is_shuffled(tmp_path, dates, reason):
     draft = draft_from_columns(tmp_path, {"ts": None, "date": dates})
-    assert reason in draft.notes[0]
+    assert reason in draft.notes[0].text
     assert reason in draft.left_out[0].reason
     assert draft.sections["source"]["shuffle"] is True
 

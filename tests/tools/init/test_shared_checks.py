@@ -80,7 +80,7 @@ def test_one_sided_columns_are_reported_whatever_their_name(tmp_path):
     }
     draft, facts = draft_from_columns(tmp_path, certain | suspicious, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == {*certain}
-    for notes in (draft.notes, facts.notes):
+    for notes in ([note.text for note in draft.notes], facts.notes):
         assert {note.split()[0] for note in notes if "may leak" in note} == {*suspicious}
 
 

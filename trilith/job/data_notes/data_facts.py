@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,7 +16,8 @@ from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.file_access.parts import in_file_order
 from trilith.ingest.stream.source import BEYOND
 from trilith.job.data_notes.labels import read_numbers
-from trilith.job.data_notes.notes import check_values, merge_warnings
+from trilith.job.data_notes.note import Note, NoteKind, merge_notes
+from trilith.job.data_notes.notes import check_values, collect_notes
 from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
@@ -40,10 +41,12 @@ if TYPE_CHECKING:
 
 SAMPLE_RECORDS = 1_000
 # Partitions whose names differ only in digits form a group. Sample the first, middle and last partition of each group,
-# for up to _MOST_KINDS groups.
-_PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
+# for up to _MOST_GROUPS groups.
+_PARTITIONS_PER_GROUP = 3
+_MOST_GROUPS = 8
 # The total number of samples, and the minimum per partition. A sample is SAMPLE_RECORDS consecutive records.
-_SAMPLES, _LEAST_SAMPLES = 12, 3
+_SAMPLES = 12
+_LEAST_SAMPLES = 3
 # A job with more columns than this takes fewer samples, in proportion.
 _MANY_COLUMNS = 100
 _DIGITS = re.compile(r"\d+")
@@ -111,34 +114,50 @@ def profile_data(plan: Plan, first: int | None = None) -> DataFacts:
     first: Sample only within this many records of a partition, which avoids counting them all.
     Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
     """
+    facts, _ = profile_with_notes(plan, first)
+    return facts
+
+
+def profile_with_notes(
+    plan: Plan, first: int | None, *, advises_drop: bool = False
+) -> tuple[DataFacts, list[Note]]:
+    """Return the result of profile_data(), and its notes with their kinds. See check_values() for `advises_drop`."""
     names = plan.source.partitions()
     chosen = partitions_to_sample(names)
     samples = _SAMPLES * _MANY_COLUMNS // max(len(plan.examples.columns), _MANY_COLUMNS)
-    count = max(_LEAST_SAMPLES, samples // max(1, len(chosen)))
+    samples_per_partition = max(_LEAST_SAMPLES, samples // max(1, len(chosen)))
+
     total: int | None = 0
     failure: SourceError | None = None
-    seen = _SampleTotals(plan)
+    sampled = _SampleTotals(plan)
     for name in map(in_file_order, chosen):
         try:
-            length = first or plan.source.count_records(name)
+            length: int | None = first or plan.source.count_records(name)
         except SourceError as error:
             failure = failure or error
             length = error.offset
-        total = None if total is None or length in (None, BEYOND) else total + length
-        for begin, end in sample_spans(None if length == BEYOND else length, count):
-            seen.add(read_span(plan, name, begin, end))
-    return seen.to_data_facts(len(names), len(chosen), total, failure)
+        if length == BEYOND:
+            length = None
+
+        total = None if total is None or length is None else total + length
+        for begin, end in sample_spans(length, samples_per_partition):
+            sampled.add(read_span(plan, name, begin, end))
+
+    facts = sampled.to_data_facts(len(names), len(chosen), total, failure)
+    notes = sampled.to_notes(advises_drop=advises_drop)
+    return replace(facts, notes=[note.text for note in notes]), notes
 
 
-def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_OF_A_KIND) -> list[str]:
+def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_PER_GROUP) -> list[str]:
     """Choose partitions to sample: up to `most` evenly spaced ones of each group with similar names."""
-    kinds: dict[str, list[str]] = {}
+    groups: dict[str, list[str]] = {}
     for name in names:
-        kinds.setdefault(_DIGITS.sub("#", display_name(name)), []).append(name)
+        groups.setdefault(_DIGITS.sub("#", display_name(name)), []).append(name)
+
     chosen = []
-    for alike in list(kinds.values())[:_MOST_KINDS]:
-        at = np.linspace(0, len(alike) - 1, min(len(alike), most))
-        chosen += [alike[int(place)] for place in at]
+    for group in list(groups.values())[:_MOST_GROUPS]:
+        indexes = np.linspace(0, len(group) - 1, min(len(group), most))
+        chosen += [group[int(index)] for index in indexes]
     return chosen
 
 
@@ -171,6 +190,8 @@ def read_span(plan: Plan, partition: str, begin: int, end: int) -> Iterator[Micr
 
 
 class _SampleTotals:
+    """Prepares sampled records as training does, and accumulates their statistics."""
+
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._usability = UsabilityMonitor(plan.train.max_unusable)
@@ -183,7 +204,7 @@ class _SampleTotals:
         self._rejected: dict[str, Counter[str | None]] = {}
         self._chunks: list[pa.RecordBatch] = []
         # Computed columns whose function is not deterministic.
-        self._unsteady: list[str] = []
+        self._nondeterministic: list[str] = []
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
         explode = self._plan.examples.explode
@@ -194,11 +215,15 @@ class _SampleTotals:
                 self._retimed += retimed
             if len(raw.event_ts_us):
                 self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
+
             if (delay := self._plan.train.delay) is not None:
                 _, reasons = delay.arrival_times(raw.columns, raw.event_ts_us)
                 raw = raw.reject(reasons, delay.format_times(raw.columns, reasons))
+
             columns = (raw if explode is None else explode_records(raw, explode)).columns
-            self._unsteady += nondeterministic_columns(features.computed, columns, features.missing)
+            self._nondeterministic += nondeterministic_columns(
+                features.computed, columns, features.missing
+            )
             self._chunks.append(features.with_computed_columns(columns)[0])
             for prepared in prepare_batches([raw], self._plan.examples, SystemClock()):
                 self._add_batch(prepared)
@@ -211,6 +236,7 @@ class _SampleTotals:
         self._usability.record(records.end - records.begin, rejected)
         for record in rejected:
             self._rejected.setdefault(record.reason, Counter())[record.value] += 1
+
         self._examples += batch.size
         if batch.impressions is not None:
             self._has_events |= not batch.has_effect(Effect.IS_IMPRESSION).all()
@@ -226,8 +252,12 @@ class _SampleTotals:
             self._usability.check(has_ended=True, has_learned=self._examples > 0)
         except UnusableDataError as error:
             rejection = error
+
         is_timed = bool(self._times) and not isinstance(self._plan.examples.event_time, OffsetClock)
         of_numbers = self._plan.examples.label.loss.of_numbers
+        has_binary_labels = self._plan.train.metrics.has_labels and not (
+            of_numbers or self._has_events
+        )
         return DataFacts(
             partitions=partitions,
             looked_at=looked_at,
@@ -235,23 +265,31 @@ class _SampleTotals:
             records=self._records,
             usable=self._records - sum(map(Counter.total, self._rejected.values())),
             examples=self._examples,
-            positives=None
-            if of_numbers or self._has_events or not self._plan.train.metrics.has_labels
-            else round(sum(self._labels)),
+            positives=round(sum(self._labels)) if has_binary_labels else None,
             mean_label=float(np.mean(self._labels)) if of_numbers and self._labels else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,
             columns=[*_column_facts(self._plan.examples.features, self._chunks)],
             reasons=_summarize_rejections(self._rejected),
             retimed=self._retimed,
-            notes=self._collect_warnings(),
             rejection=rejection,
         )
 
-    def _collect_warnings(self) -> list[str]:
-        notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
-        notes = merge_warnings(notes, check_values(self._plan.examples, self._chunks))
-        return [*notes, *map(nondeterminism_warning, dict.fromkeys(self._unsteady))]
+    def to_notes(self, *, advises_drop: bool) -> list[Note]:
+        """Return the notes that training would print, followed by those that only this larger sample reveals."""
+        plan = self._plan
+        first_notes = collect_notes(
+            plan.task.job,
+            plan.examples,
+            plan.source,
+            workers=plan.train.workers,
+            advises_drop=advises_drop,
+        )
+        sample_notes = check_values(plan.examples, self._chunks, advises_drop=advises_drop)
+        notes = merge_notes(first_notes, sample_notes)
+        for column in dict.fromkeys(self._nondeterministic):
+            notes.append(Note(NoteKind.SETTING, nondeterminism_warning(column), column))
+        return notes
 
 
 def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterator[ColumnFacts]:
@@ -261,6 +299,7 @@ def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterat
     examples = concat_batches(chunks)
     rows = InputRows(examples, np.zeros(len(examples), np.int64), features.missing)
     extracted = features.extract(examples, rows.event_ts_us)
+
     for feature in features.features:
         for column in feature.columns:
             least = most = distinct = None
@@ -278,6 +317,7 @@ def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterat
                 ids = extracted.columns[feature.name]
                 is_absent = is_missing(ids.fids) if ids.offsets is None else ids.lengths == 0
                 distinct = len(pa.array(ids.fids[~is_missing(ids.fids)]).unique())
+
             missing = int(is_absent.sum()) / max(1, rows.size)
             yield ColumnFacts(feature.name, column, missing, least, most, distinct)
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.canonical import FRACTION
 from trilith.model.columns.missing import PLACEHOLDERS, USUAL
@@ -43,7 +44,14 @@ _FORMATTED = re.compile(r"-?\d(?:\.\d+)?(?:E\+\d+|e\+1[6-9])|-?[1-9]\d{0,2}(?:,\
 _ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
 # Thresholds for an unusually frequent ID: the number of other IDs, its share of all values, and the
 # ratio of its count to the second largest count.
-_LEAST_IDS, _LEAST_SHARE, _LEAST_MULTIPLE = 20, 0.05, 5
+_LEAST_IDS = 20
+_LEAST_SHARE = 0.05
+_LEAST_MULTIPLE = 5
+# One fraction has up to three forms: long, short and widened. More forms are different IDs.
+_FORMS_OF_A_FRACTION = 3
+# Checks that run in Python read only this many values.
+_PROBED_VALUES = 999
+_PLACEHOLDERS_SHOWN = 5
 # Control and format characters, and separators.
 _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zs", "Zl", "Zp"})
 # Fillers and joiners that Unicode counts as letters, marks or symbols.
@@ -53,63 +61,131 @@ _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
 _HOW = "a `computed` column can normalize them"
 
 
-def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str, str]]:
-    """Yield each column with suspicious IDs, such as placeholders or stray spaces, and the warning about it."""
-    features = spec.features.features
-    owners = {feature.by for feature in features if isinstance(feature, History)}
-    owners |= {feature.attribute_of for feature in features if feature.attribute_of}
-    owned = {column for feature in features if feature.name in owners for column in feature.columns}
-    numeric = {column for own in features if own.reads == "number" for column in own.columns}
+class _CountedIds(NamedTuple):
+    """A column's distinct IDs as an Arrow array of strings, and how often each occurs."""
+
+    values: Any
+    counts: I64
+
+
+def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
+    """Yield warnings about suspicious IDs, such as placeholders or stray spaces."""
     readers = {
         feature.column: feature
-        for feature in features
-        if isinstance(feature, ValueFeature)
-        and not (isinstance(feature, MultiValued) and feature.truncate and feature.separator == " ")
+        for feature in spec.features.features
+        if isinstance(feature, ValueFeature) and not _is_truncated_text(feature)
     }
     rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
-    counted = {name: _count_ids(own, rows) for name, own in readers.items() if name in rows}
-    # One search covers all columns, because Arrow compiles the pattern for each call.
-    is_odd = _odd_mask(pa.chunked_array([values for values, _ in counted.values()], pa.string()))
-    for column, (values, counts) in counted.items():
-        odd = values.filter(is_odd[: len(values)]).to_pylist()
-        is_odd = is_odd[len(values) :]
-        notes = [*_check_lookalike_ids(column, odd)]
-        fractions = filter(FRACTION.fullmatch, values[:999].to_pylist())
-        # One fraction has up to three forms: long, short and widened.
-        if max(Counter(map(rows.missing.canonical, fractions)).values(), default=0) > 3:
-            notes.append(f"{column} has IDs that merge when rounded to 32 bits; give them a prefix")
-        if readers[column].name == spec.features.recommended:
-            lengths = pc.call_function("binary_length", [values])
-            if (longest := int(np.asarray(lengths).max(initial=0))) > MOST_NAME_BYTES:
-                notes.append(
-                    f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
-                    "so give them shorter IDs"
-                )
-        is_unusual = any(map(_is_placeholder, odd)) or _dominant_id_index(counts) is not None
-        found = find_placeholders(values, counts, is_owner=column in owned) if is_unusual else {}
-        if column in numeric:
-            found.pop("0", None)
-        if found and _are_words(readers[column], values):
-            found = {text: found[text] for text in found if not re.search("[A-Za-z]", text)}
-        if worst := sorted(found, key=lambda text: -found[text])[:5]:
-            notes.append(
-                f"{column} seems to have placeholders: {', '.join(map(_quote_truncated, worst))} in "
-                f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; "
-                + _placeholder_advice(worst, spec, rows, readers[column].has_many)
+    counted = {name: _count_ids(feature, rows) for name, feature in readers.items() if name in rows}
+    owner_columns = _owner_columns(spec.features)
+    numeric_columns = {
+        column
+        for feature in spec.features.features
+        if feature.reads == "number"
+        for column in feature.columns
+    }
+
+    for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
+        feature = readers[column]
+        yield from _check_lookalike_ids(column, odd_ids)
+        yield from _check_merging_ids(column, ids, rows)
+        if feature.name == spec.features.recommended:
+            yield from _check_id_lengths(column, ids)
+
+        if any(map(_is_placeholder, odd_ids)) or _dominant_id_index(ids.counts) is not None:
+            placeholders = find_placeholders(
+                ids.values, ids.counts, is_owner=column in owner_columns
             )
-        yield from ((column, note) for note in notes)
+            if column in numeric_columns:
+                placeholders.pop("0", None)
+            yield from _report_placeholders(placeholders, feature, ids, spec, rows)
 
 
-def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
+def _is_truncated_text(feature: ValueFeature) -> bool:
+    return isinstance(feature, MultiValued) and feature.truncate and feature.separator == " "
+
+
+def _owner_columns(spec: FeatureSpec) -> set[str]:
+    """Return the columns of the IDs that have histories or attributes."""
+    features = spec.features
+    owners = {feature.by for feature in features if isinstance(feature, History)}
+    owners |= {feature.attribute_of for feature in features if feature.attribute_of}
+    return {column for feature in features if feature.name in owners for column in feature.columns}
+
+
+def _odd_ids(columns: Collection[_CountedIds]) -> Iterator[list[str]]:
+    """Yield the IDs of each column that match _ODD."""
+    # One search covers all columns, because Arrow compiles the pattern for each call.
+    is_odd = _odd_mask(pa.chunked_array([ids.values for ids in columns], pa.string()))
+    begin = 0
+    for ids in columns:
+        end = begin + len(ids.values)
+        yield ids.values.filter(is_odd[begin:end]).to_pylist()
+        begin = end
+
+
+def _check_merging_ids(column: str, ids: _CountedIds, rows: InputRows) -> Iterator[Note]:
+    fractions = filter(FRACTION.fullmatch, ids.values[:_PROBED_VALUES].to_pylist())
+    forms_per_id = Counter(map(rows.missing.canonical, fractions))
+    if max(forms_per_id.values(), default=0) > _FORMS_OF_A_FRACTION:
+        text = f"{column} has IDs that merge when rounded to 32 bits; give them a prefix"
+        yield Note(NoteKind.MERGING_IDS, text, column)
+
+
+def _check_id_lengths(column: str, ids: _CountedIds) -> Iterator[Note]:
+    lengths = pc.call_function("binary_length", [ids.values])
+    longest = int(np.asarray(lengths).max(initial=0))
+    if longest > MOST_NAME_BYTES:
+        text = (
+            f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
+            "so give them shorter IDs"
+        )
+        yield Note(NoteKind.LONG_IDS, text, column, detail=str(longest))
+
+
+def _report_placeholders(
+    counts: dict[str, int],
+    feature: ValueFeature,
+    ids: _CountedIds,
+    spec: ExampleSpec,
+    rows: InputRows,
+) -> Iterator[Note]:
+    """Yield a warning about the most frequent of the placeholders in `counts`, if there are any."""
+    if counts and _are_words(feature, ids.values):  # in a text, "none" is an ordinary word
+        counts = {text: count for text, count in counts.items() if not re.search("[A-Za-z]", text)}
+    if not counts:
+        return
+
+    shown = sorted(counts, key=lambda text: -counts[text])[:_PLACEHOLDERS_SHOWN]
+    advice = _placeholder_advice(shown, spec, rows, feature.has_many)
+    warning = (
+        f"{feature.column} seems to have placeholders: {', '.join(map(_quote_truncated, shown))} in "
+        f"{sum(counts[text] for text in shown):,} of {ids.counts.sum():,} sampled values; {advice}"
+    )
+    yield Note(NoteKind.PLACEHOLDERS, warning, feature.column)
+
+
+def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> list[str]:
+    """Return the texts of rounded_id_notes()."""
+    return [note.text for note in rounded_id_notes(spec, records)]
+
+
+def rounded_id_notes(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[Note]:
     """Yield a warning for each column of IDs with floats that are too large to be exact integers."""
-    ids = {feature.column for feature in spec.features if isinstance(feature, ValueFeature)}
+    id_columns = {feature.column for feature in spec.features if isinstance(feature, ValueFeature)}
     for name, kind in zip(records.schema.names, records.schema.types, strict=True):
-        if name in ids and pa.types.is_floating(kind):
-            values = np.asarray(records[name])
-            if (np.abs(values) >= 2 / np.finfo(values.dtype).eps).any():
-                yield f"{name} has floats too large to be exact IDs; read it as integers or strings"
-            elif kind == pa.float32() and any(map(_EIGHT_DIGITS.fullmatch, map(str, values[:999]))):
-                yield f"{name} has more digits than 32-bit floats keep; write these IDs as strings"
+        if name not in id_columns or not pa.types.is_floating(kind):
+            continue
+
+        values = np.asarray(records[name])
+        exact_limit = 2 / np.finfo(values.dtype).eps  # 2^24 for float32, and 2^53 for float64
+        printed = map(str, values[:_PROBED_VALUES])
+        if (np.abs(values) >= exact_limit).any():
+            text = f"{name} has floats too large to be exact IDs; read it as integers or strings"
+            yield Note(NoteKind.ROUNDED_IDS, text, name)
+        elif kind == pa.float32() and any(map(_EIGHT_DIGITS.fullmatch, printed)):
+            text = f"{name} has more digits than 32-bit floats keep; write these IDs as strings"
+            yield Note(NoteKind.ROUNDED_IDS, text, name)
 
 
 def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[str, int]:
@@ -117,13 +193,16 @@ def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[st
 
     is_owner: Whether the IDs have histories or attributes, so that any ID with far too many records counts.
     """
-    odd = {values[at].as_py(): int(counts[at]) for at in np.flatnonzero(_odd_mask(values)).tolist()}
-    found = {text: count for text, count in odd.items() if _is_placeholder(text)}
-    if (at := _dominant_id_index(counts)) is not None:
-        text = values[at].as_py()
+    odd_counts = {
+        values[index].as_py(): int(counts[index])
+        for index in np.flatnonzero(_odd_mask(values)).tolist()
+    }
+    placeholders = {text: count for text, count in odd_counts.items() if _is_placeholder(text)}
+    if (index := _dominant_id_index(counts)) is not None:
+        text = values[index].as_py()
         if is_owner or _SUSPECTS.fullmatch(text.lower()):
-            found[text] = int(counts[at])
-    return found
+            placeholders[text] = int(counts[index])
+    return placeholders
 
 
 def _are_words(feature: ValueFeature, values: Any) -> bool:
@@ -135,7 +214,8 @@ def _are_words(feature: ValueFeature, values: Any) -> bool:
 def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows, is_list: bool) -> str:
     """Advise `missing` only if it is safe: it applies to every column, including labels and numbers."""
     markers = pa.array(texts, pa.string())
-    is_shared = not np.isnan(parse_numbers(markers).values).all() or any(
+    has_numbers = not np.isnan(parse_numbers(markers).values).all()
+    is_shared = has_numbers or any(
         pc.is_in(markers, as_strings(rows.column("label", name))[0]).true_count
         for name in spec.label.columns
         if name in rows
@@ -149,7 +229,7 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows, is
     )
 
 
-def _count_ids(feature: ValueFeature, rows: InputRows) -> tuple[Any, I64]:
+def _count_ids(feature: ValueFeature, rows: InputRows) -> _CountedIds:
     """Return the distinct IDs that a feature reads, as strings and without padding or missing values, and their counts."""
     fids, values = feature.fids_and_values(rows)
     is_read = np.isin(fids, feature.extract(rows, {}).fids) if feature.kind == "sequence" else True
@@ -157,7 +237,9 @@ def _count_ids(feature: ValueFeature, rows: InputRows) -> tuple[Any, I64]:
     if not pa.types.is_integer(present.type):
         present = as_strings(present)[0]
     counted: Any = pc.call_function("value_counts", [present])
-    return counted.field("values").cast(pa.string()), counted.field("counts").to_numpy()
+    return _CountedIds(
+        counted.field("values").cast(pa.string()), counted.field("counts").to_numpy()
+    )
 
 
 def _odd_mask(values: Any) -> Bool:
@@ -165,28 +247,50 @@ def _odd_mask(values: Any) -> Bool:
     return np.asarray(pc.match_substring_regex(values.cast(pa.string()), _ODD, ignore_case=True))
 
 
-def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[str]:
+def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]:
     if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
         yield (
-            f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
-            f"{_quote_truncated(spaced.strip())}; {_HOW}"
+            Note(
+                NoteKind.SPACES_AROUND_IDS,
+                f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
+                f"{_quote_truncated(spaced.strip())}; {_HOW}",
+                column,
+            )
         )
-    if apart := next((text for text in values if not unicodedata.is_normalized("NFC", text)), None):
+
+    if decomposed := next(
+        (text for text in values if not unicodedata.is_normalized("NFC", text)), None
+    ):
         yield (
-            f"{column} has combining accents in {_quote_truncated(apart)}, which is a different ID from its "
-            f"precomposed (NFC) form; {_HOW}"
+            Note(
+                NoteKind.COMBINING_ACCENTS,
+                f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
+                f"precomposed (NFC) form; {_HOW}",
+                column,
+            )
         )
+
     if formatted := next(filter(_FORMATTED.fullmatch, values), None):
         yield (
-            f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
-            "export the column as text"
+            Note(
+                NoteKind.FORMATTED_NUMBERS,
+                f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
+                "export the column as text",
+                column,
+            )
         )
+
     for text in values:
         if character := _first_invisible_char(text):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
             yield (
-                f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
-                f"same; {_HOW}"
+                Note(
+                    NoteKind.INVISIBLE_CHARACTER,
+                    f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
+                    f"same; {_HOW}",
+                    column,
+                    detail=character,
+                )
             )
             return
 

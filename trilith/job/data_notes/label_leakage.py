@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+
+from trilith.job.data_notes.note import Note, NoteKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -13,11 +16,20 @@ if TYPE_CHECKING:
 
 # The shares of the label's variance from which a column is suspicious, and from which it is a copy with a
 # few errors. Honest features, such as yesterday's price, explain much more of a numeric label.
-_BINARY_SHARES, _NUMERIC_SHARES = (0.8, 0.93), (0.9, 0.99)
+_BINARY_SHARES = (0.8, 0.93)
+_NUMERIC_SHARES = (0.9, 0.99)
 # A column with more values, such as a user ID, is not taken for a recoded label.
 MOST_VALUES = 50
 # Evidence must be less likely than this to arise by chance.
 _CHANCE = 1e-5
+# An explained share is unreliable if fewer labels than this lie on either side of the mean.
+_FEWEST_LABELS = 5
+# Rare values fit any labels, so their means count only with this many rows per value.
+_ROWS_PER_VALUE = 4
+# The mean label of an ID in a list is shrunk as if the ID had this many more average rows.
+_PRIOR_ROWS = 10
+_COMBINED_COMPONENTS = 16
+_TINY = 1e-30  # prevents a division by zero
 
 
 class Leak(NamedTuple):
@@ -26,8 +38,12 @@ class Leak(NamedTuple):
     reason: str
     is_certain: bool = False
 
-    def warning(self, column: str) -> str:
-        return f"{column} may leak the label: {self.reason}; if it is unknown at request time, leave it out"
+    def to_note(self, column: str, *, advises_drop: bool) -> Note:
+        """Return the warning. `advises_drop` adds the option of `trilith init` that leaves the column out."""
+        text = f"{column} may leak the label: {self.reason}; if it is unknown at request time, leave it out"
+        if advises_drop:
+            text += f" with --drop {shlex.quote(column)}"
+        return Note(NoteKind.POSSIBLE_LEAK, text, column)
 
 
 def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
@@ -36,13 +52,16 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
     labels = labels[~np.isnan(labels)]
     if not len(labels) or not np.ptp(labels):
         return None
+
     codes = sorted_codes(values)
     is_positive = labels > labels.min()
     is_binary = not np.ptp(labels[is_positive])
     leak = _one_sided_leak(np.bincount(codes, is_positive), np.bincount(codes, ~is_positive))
     if not is_binary:
-        leak = leak and Leak(f"some of its values tell whether the label is {labels.min():g}")
+        if leak is not None:
+            leak = Leak(f"some of its values tell whether the label is {labels.min():g}")
         labels = normalized_ranks(labels)  # a few outliers may have nearly all of the variance
+
     share = explained_share(codes, labels, is_ordered=is_number)
     suspicious, copied = _BINARY_SHARES if is_binary else _NUMERIC_SHARES
     if share < suspicious or (leak is not None and leak.is_certain):
@@ -53,64 +72,89 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
 
 
 def find_summary_leak(summarize: Callable[[F64], Iterable[Any]], labels: F64) -> Leak | None:
-    """Test summaries of lists on half of the rows. `summarize` gets the others' centered labels, and 0 for these."""
+    """Fit summaries of lists or vectors on a random half of the rows, and look for a leak in the other half.
+
+    summarize: Gets the centered labels, with 0 for the tested rows. Returns arrays of one number per row.
+    """
     is_tested = (np.random.default_rng(0).random(len(labels)) >= 0.5) | np.isnan(labels)
     mean = labels[~is_tested].sum() / max((~is_tested).sum(), 1)
-    summaries = summarize(np.where(is_tested, 0, labels - mean))
-    leaks = (find_leak(own[is_tested], labels[is_tested], is_number=True) for own in summaries)
-    return next(filter(None, leaks), None)
+    for summary in summarize(np.where(is_tested, 0, labels - mean)):
+        leak = find_leak(summary[is_tested], labels[is_tested], is_number=True)
+        if leak is not None:
+            return leak
+    return None
 
 
 def summarize_lists(codes: I64, lengths: I64, weightings: list[F64], labels: F64) -> Iterator[Any]:
-    """Yield numbers for each list that may predict the labels. `codes` and each weighting cover all entries."""
+    """Yield arrays [rows] that may predict the labels.
+
+    codes: [entries], the IDs of all lists, concatenated. Each weighting has the same shape.
+    lengths, labels: [rows]. The labels are centered, and 0 if hidden.
+    """
     yield np.where(lengths, lengths, np.nan)
+
+    # The sum of the most positive and the most negative mean label among a list's IDs.
     rows = np.repeat(np.arange(len(lengths)), lengths)
-    effects = np.bincount(codes, labels[rows]) / (np.bincount(codes, labels[rows] != 0) + 10)
+    effects = np.bincount(codes, labels[rows]) / (
+        np.bincount(codes, labels[rows] != 0) + _PRIOR_ROWS
+    )
     highest, lowest = np.zeros((2, len(lengths)))
     np.maximum.at(highest, rows, effects[codes])
     np.minimum.at(lowest, rows, effects[codes])
     yield highest + lowest
-    # Group entries by ID, or by position from either end. Among few IDs, such as flags, both count.
+
+    # Group entries by ID, or by position from either end. If there are few IDs, such as flags,
+    # each combination of an ID and a position is a group.
     positions = np.arange(len(rows)) - (lengths.cumsum() - lengths)[rows]
-    flags = codes * lengths.max() if len(effects) <= MOST_VALUES else 0
+    id_offsets = codes * lengths.max() if len(effects) <= MOST_VALUES else 0
+    groupings = (codes, id_offsets + positions, id_offsets + lengths[rows] - positions)
+
+    # A list's mean weight, and its weight in the group that best fits the labels: (Σ w y)² / Σ w².
     for weights in weightings:
         yield np.bincount(rows, weights, len(lengths)) / np.maximum(lengths, 1)
-        for groups in (codes, flags + positions, flags + lengths[rows] - positions):
-            squares = np.bincount(groups, weights**2, 1) + 1e-30
-            best = np.argmax(np.bincount(groups, weights * labels[rows], 1) ** 2 / squares)
-            yield np.bincount(rows, weights * (groups == best), len(lengths))
+        for groups in groupings:
+            products = np.bincount(groups, weights * labels[rows], minlength=1)
+            squares = np.bincount(groups, weights**2, minlength=1) + _TINY
+            best_group = np.argmax(products**2 / squares)
+            yield np.bincount(rows, weights * (groups == best_group), len(lengths))
 
 
 def summarize_vectors(vectors: F64, labels: F64) -> tuple[F64, F64]:
     """Return the component that is most correlated with the labels, and a linear combination of the best ones."""
-    scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + 1e-30)
-    best = scaled[:, np.argsort(-np.abs(labels @ scaled))[:16]]
+    scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + _TINY)
+    best = scaled[:, np.argsort(-np.abs(labels @ scaled))[:_COMBINED_COMPONENTS]]
     is_fitted = labels != 0
-    return best[:, 0], best @ np.linalg.lstsq(best[is_fitted], labels[is_fitted], rcond=None)[0]
+    coefficients = np.linalg.lstsq(best[is_fitted], labels[is_fitted], rcond=None)[0]
+    return best[:, 0], best @ coefficients
 
 
 def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:
-    """Return the share of the labels' variance that the codes explain, by their means or by their order."""
+    """Return the share of the labels' variance that the codes explain, by the best of three simple models."""
     counts = np.bincount(codes)
     centered = labels - labels.mean()
     size = len(codes)
     groups = np.count_nonzero(counts)
-    total = float(np.square(centered).sum())
-    # The share is unreliable if only a few labels differ from the others.
-    if groups < 2 or min((centered > 0).sum(), (centered < 0).sum()) < 5:
+    total_squares = float(np.square(centered).sum())
+    if groups < 2 or min((centered > 0).sum(), (centered < 0).sum()) < _FEWEST_LABELS:
         return 0.0
+
     sums = np.bincount(codes, centered)
     shares = [0.0]
-    # Rare values fit any labels, so the values must recur, and the share is adjusted for their number.
-    if size >= 4 * groups and (groups <= MOST_VALUES or not is_ordered):
-        within = total - (sums**2 / np.maximum(counts, 1)).sum()
-        shares.append(1 - within / (size - groups) / (total / (size - 1)))
+    if size >= _ROWS_PER_VALUE * groups and (groups <= MOST_VALUES or not is_ordered):
+        # A mean for each value. This is the adjusted R².
+        within_squares = total_squares - (sums**2 / np.maximum(counts, 1)).sum()
+        shares.append(1 - within_squares / (size - groups) / (total_squares / (size - 1)))
+
     if is_ordered:
+        # One threshold. If the k rows below it have the sum s, it explains s² n / (k (n - k)).
         below = counts.cumsum()
-        splits = sums.cumsum() ** 2 * size / np.maximum(below * (size - below), 1)
-        shares.append(splits.max() / total)
+        explained_squares = sums.cumsum() ** 2 * size / np.maximum(below * (size - below), 1)
+        shares.append(explained_squares.max() / total_squares)
+
+        # A line through the ranks of the values, unless the labels are binary.
         if np.ptp(labels[centered > 0]):
-            shares.append(np.corrcoef((below - counts / 2)[codes], labels)[0, 1] ** 2)
+            ranks = (below - counts / 2)[codes]
+            shares.append(np.corrcoef(ranks, labels)[0, 1] ** 2)
     return float(max(shares))
 
 
@@ -129,36 +173,47 @@ def sorted_codes(values: F64 | I64) -> I64:
 
 def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
     """Detect values that occur in only one class. The arguments count each value, the missing one first."""
-
-    def is_pure(own: I64, other: I64, chosen: slice | I64, coverage: float) -> bool:
-        count = own[chosen].sum()
-        outside = other[chosen].sum()
-        rate = own.sum() / (own.sum() + other.sum())
-        return bool(
-            count >= coverage * own.sum()
-            and outside <= 0.01 * count * (1 - rate)
-            and rate**count < _CHANCE
-        )
-
-    def all_but_default(counts: I64) -> I64:
-        """Return the values that are neither missing nor a class's most common one, such as 0 or "none"."""
-        return np.delete(np.arange(len(counts)), [0, int(counts[1:].argmax()) + 1])
-
     if len(positives) < 2:
         return None
-    present = slice(1, None)
-    if any(is_pure(positives, negatives, at, 0.02) for at in (present, all_but_default(negatives))):
+
+    if _is_set_only_for(positives, negatives):
         return Leak("it is set only for positives", is_certain=True)
     # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
-    if is_pure(negatives, positives, present, 0.9):
+    if _are_pure(slice(1, None), negatives, positives, coverage=0.9):
         return Leak("it is set only for negatives", is_certain=True)
-    if any(is_pure(negatives, positives, at, 0.02) for at in (present, all_but_default(positives))):
+    if _is_set_only_for(negatives, positives):
         return Leak("some of its values rule out a positive label")
-    # Among several values, one is often pure for honest reasons, so it must cover more of its class.
-    for own, other, effect in (
-        (positives, negatives, "implies"),
-        (negatives, positives, "rules out"),
-    ):
-        if is_pure(own, other, np.argmax(own / (other + 1), keepdims=True), 0.2):
-            return Leak(f"one of its values {effect} a positive label")
+
+    if _has_pure_value(positives, negatives):
+        return Leak("one of its values implies a positive label")
+    if _has_pure_value(negatives, positives):
+        return Leak("one of its values rules out a positive label")
     return None
+
+
+def _is_set_only_for(counts: I64, other_counts: I64) -> bool:
+    """Return whether only one class has values, apart from a default such as 0 or "none"."""
+    present = slice(1, None)
+    default = int(other_counts[present].argmax()) + 1
+    all_but_default = np.delete(np.arange(len(counts)), [0, default])
+    return any(
+        _are_pure(values, counts, other_counts, coverage=0.02)
+        for values in (present, all_but_default)
+    )
+
+
+def _has_pure_value(counts: I64, other_counts: I64) -> bool:
+    # Among several values, one is often pure for honest reasons, so it must cover more of its class.
+    purest = np.argmax(counts / (other_counts + 1), keepdims=True)
+    return _are_pure(purest, counts, other_counts, coverage=0.2)
+
+
+def _are_pure(values: slice | I64, counts: I64, other_counts: I64, *, coverage: float) -> bool:
+    """Return whether some values cover at least a share of one class, and hardly occur in the other class."""
+    inside = counts[values].sum()
+    outside = other_counts[values].sum()
+    class_share = counts.sum() / (counts.sum() + other_counts.sum())
+
+    covers_class = inside >= coverage * counts.sum()
+    is_rare_outside = outside <= 0.01 * inside * (1 - class_share)  # 1% of the expected count
+    return bool(covers_class and is_rare_outside and class_share**inside < _CHANCE)

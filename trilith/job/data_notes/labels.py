@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,6 +11,7 @@ import numpy as np
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.data_notes import label_leakage as leakage
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -34,42 +34,58 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature
 
 # Fewer examples are inconclusive. Lists have a lower limit, because `trilith init` has no other test for them.
-_LEAST_VALUES, _LEAST_LISTS = 500, 60
+_LEAST_VALUES = 500
+_LEAST_LISTS = 60
+_LEAST_OF_CLASS = 10
+# A difference between delays that spans fewer records than this hardly moves the weights.
+_HARMLESS_RECORDS = 100
+_MINUTE_US = 6e7
 
 
-def check_label_leaks(preview: DataPreview) -> Iterator[str]:
+def check_label_leaks(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
     spec = preview.examples
-    reported = _label_columns(preview.examples)
+    roles = _label_columns(spec)
     computed = {column.name: tuple(column.of) for column in spec.features.computed}
     for feature in spec.features.features:
         for column in feature.columns:
             for raw in computed.get(column, (column,)):
-                label = next((own for own in reported if f"{own}.".startswith(f"{raw}.")), None)
-                if label is not None:
-                    by_way = f"{column}, computed from {raw}" if column in computed else raw
-                    yield (
-                        f"feature {feature.name} reads {by_way}, {reported[label]}, which is unknown at "
+                # The label may also be a member of this column, as in outcome.clicked.
+                labels = [name for name in roles if name == raw or name.startswith(f"{raw}.")]
+                if labels:
+                    origin = f"{column}, computed from {raw}" if column in computed else raw
+                    text = (
+                        f"feature {feature.name} reads {origin}, {roles[labels[0]]}, which is unknown at "
                         "request time: leave it out"
                     )
+                    yield Note(NoteKind.READS_LABEL, text, column)
 
 
-def check_label_effects(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[tuple[str, str]]:
-    """Yield each column that gives away a label, and the warning about it."""
+def find_leaking_columns(
+    spec: ExampleSpec, examples: pa.RecordBatch
+) -> Iterator[tuple[str, leakage.Leak]]:
+    """Yield each column whose values give away a label, and how they do."""
     rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
     rows.encodings = spec.encodings
     if rows.size < _LEAST_LISTS or isinstance(spec.label, EventWeights):
         return
-    labels = spec.label.extract(rows).astype(np.float64).reshape(rows.size, -1)
+    labels = spec.label.extract(rows).astype(np.float64).reshape(rows.size, -1)  # [rows, heads]
     labels[list(rows.rejections)] = np.nan
-    unchecked = {*rows.names} - {*_label_columns(spec)}
-    for feature in (f for f in spec.features.features if f.has_many or rows.size >= _LEAST_VALUES):
+
+    unreported = {*rows.names} - {*_label_columns(spec)}
+    for feature in spec.features.features:
+        if not feature.has_many and rows.size < _LEAST_VALUES:
+            continue
         weights = feature.weights if isinstance(feature, MultiValued) else None
-        for column in (name for name in (*feature.columns[:1], weights) if name in unchecked):
-            leaks = (_find_feature_leak(spec, feature, column, rows, own) for own in labels.T)
-            if leak := next(filter(None, leaks), None):
-                unchecked -= {column, weights}
-                yield column, leak.warning(column)
+        for column in (*feature.columns[:1], weights):
+            if column not in unreported:
+                continue
+            for head_labels in labels.T:
+                leak = _find_feature_leak(spec, feature, column, rows, head_labels)
+                if leak is not None:
+                    unreported -= {column, weights}
+                    yield column, leak
+                    break
 
 
 def _find_feature_leak(
@@ -82,10 +98,12 @@ def _find_feature_leak(
         return leakage.find_leak(read_numbers(feature, column, rows).values, labels, is_number=True)
     if not isinstance(feature, ValueFeature):
         return None
+
     ids = feature.extract(rows, {})
     values = np.where(is_missing(ids.fids), np.nan, ids.fids.astype(np.uint32))
     if not isinstance(feature, MultiValued):
         return leakage.find_leak(values, labels, is_number=False)
+
     weights = [np.ones(len(values))]
     if column == feature.weights:
         weights.append(np.asarray(ids.weights, np.float64))
@@ -103,7 +121,7 @@ def read_numbers(feature: Feature, column: str, rows: InputRows) -> NumericColum
     return rows.numeric_column(feature.name, column)
 
 
-def check_feed_label(preview: DataPreview) -> Iterator[str]:
+def check_feed_label(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
     label = task_of(preview.job).outside_events
     settings = preview.job.settings
@@ -111,6 +129,7 @@ def check_feed_label(preview: DataPreview) -> Iterator[str]:
         return
     if settings.join or settings.stages or isinstance(preview.source, MemorySource):
         return
+
     name = label.label_columns[0]
     has_events = False
     for head in preview.heads:
@@ -120,55 +139,77 @@ def check_feed_label(preview: DataPreview) -> Iterator[str]:
             return
         with suppress(FeatureError):  # training reports it
             has_events |= bool(label.has_user(rows).any())
+
     if has_events:
         yield (
-            f"the first records have no column {name}, so they count as positive events; if they are "
-            "impressions, set label.column to the column of their clicks"
+            Note(
+                NoteKind.MISSING_LABEL,
+                f"the first records have no column {name}, so they count as positive events; if they are "
+                "impressions, set label.column to the column of their clicks",
+                name,
+            )
         )
 
 
-def check_label_delays(preview: DataPreview) -> Iterator[str]:
+def check_label_delays(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if one class's labels arrive much later, so that a replay ends with only that class."""
     delay = resolve_delay(preview.job)
     time = preview.examples.event_time
-    if (
-        not (delay and delay.known_at and isinstance(time, EventTimeSpec))
-        or preview.examples.explode
-    ):
+    if not (delay and delay.known_at):
         return
-    heads = (
-        preview.source.read("", 0) if isinstance(preview.source, MemorySource) else preview.heads
+    if not isinstance(time, EventTimeSpec) or preview.examples.explode:
+        return
+    columns = _first_columns(preview)
+    if columns is None:
+        return
+
+    computed, _ = preview.examples.features.with_computed_columns(columns)
+    rows = InputRows(computed, np.empty(0, np.int64))
+    rows.encodings = preview.examples.encodings
+    times_us = time.extract(rows)
+    labels = preview.examples.label.extract(rows)
+    arrivals_us, rejections = delay.arrival_times(columns, times_us)
+
+    valid = np.delete(np.arange(rows.size), [*{*rejections, *rows.rejections}])
+    waits_us = (arrivals_us - times_us)[valid]
+    is_positive = labels.reshape(rows.size, -1)[valid, 0] > 0
+    if not _LEAST_OF_CLASS <= is_positive.sum() <= len(valid) - _LEAST_OF_CLASS:
+        return
+
+    short_us, long_us = sorted(
+        [np.median(waits_us[is_positive]), np.median(waits_us[~is_positive])]
     )
-    for columns in islice(chain(preview.chunks, (head.columns for head in heads)), 1):
-        rows = InputRows(
-            preview.examples.features.with_computed_columns(columns)[0], np.empty(0, np.int64)
+    harmless_us = _HARMLESS_RECORDS * np.ptp(times_us[valid]) / len(valid)
+    if long_us - short_us > max(short_us, harmless_us):
+        longest_minutes = -(-waits_us.max() // _MINUTE_US)  # rounded up
+        yield Note(
+            NoteKind.UNEVEN_DELAYS,
+            "one class waits much longer for its labels, so training ends with that class alone "
+            f"and biases the model; also set label.delay: {format_duration(longest_minutes * 60)}",
         )
-        rows.encodings = preview.examples.encodings
-        times = time.extract(rows)
-        labels = preview.examples.label.extract(rows)
-        known, reasons = delay.arrival_times(columns, times)
-        good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])
-        waits = (known - times)[good]
-        is_positive = labels.reshape(rows.size, -1)[good, 0] > 0
-        if 10 <= is_positive.sum() <= len(good) - 10:
-            short, long = sorted(np.median(waits[own]) for own in (is_positive, ~is_positive))
-            # A gap of fewer than 100 records hardly moves the weights.
-            if long - short > max(short, 100 * np.ptp(times[good]) / len(good)):
-                yield (
-                    "one class waits much longer for its labels, so training ends with that class alone "
-                    f"and biases the model; also set label.delay: {format_duration(-(-waits.max() // 6e7) * 60)}"
-                )
+
+
+def _first_columns(preview: DataPreview) -> pa.RecordBatch | None:
+    """Return the first chunk of records, also of data in memory, which has no preview."""
+    if preview.chunks:
+        return preview.chunks[0]
+    if isinstance(preview.source, MemorySource):
+        return next((chunk.columns for chunk in preview.source.read("", 0)), None)
+    return None
 
 
 def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
-    found = dict.fromkeys(spec.label.label_columns, "the label")
+    """Return the columns that hold a label or its source, each with a description of its role."""
+    roles = dict.fromkeys(spec.label.label_columns, "the label")
     explode = spec.explode
     if explode is not None:
         items = next(iter(explode.lists.values()))
-        marks = [explode.positive_in, explode.positive_at, explode.label_after and items]
-        marks += [explode.lists.get(name) for name in spec.label.columns]
-        for name in marks:
+        sources = [explode.positive_in, explode.positive_at]
+        if explode.label_after:
+            sources.append(items)
+        sources += [explode.lists.get(name) for name in spec.label.columns]
+        for name in sources:
             # An exploded list of the same name hides the column, so examples see only the item's value.
             if name and name not in explode.lists:
-                found.setdefault(name, "the source of the label")
-    return found
+                roles.setdefault(name, "the source of the label")
+    return roles

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.formatting import limit_similar
 from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes import ids, labels, partitions, repeats, texts, times
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_warning
@@ -29,98 +30,111 @@ if TYPE_CHECKING:
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 # The number of records per partition whose values are checked before training. Within these limits, the
 # sample has a fixed size in bytes, so that wide records do not delay the start.
-_FEWEST_RECORDS, _MOST_RECORDS = 500, 10_000
+_FEWEST_RECORDS = 500
+_MOST_RECORDS = 10_000
 _SAMPLE_BYTES = 4 << 20
 
 
-def check_values(spec: ExampleSpec, chunks: Sequence[pa.RecordBatch]) -> Iterator[str]:
-    """Yield warnings about the IDs and leaks in sampled examples, with one for a problem of many columns."""
+def check_values(
+    spec: ExampleSpec, chunks: Sequence[pa.RecordBatch], *, advises_drop: bool = False
+) -> Iterator[Note]:
+    """Yield warnings about the IDs and leaks in sampled examples, with one for a problem of many columns.
+
+    advises_drop: Whether the warning about a leak names the `--drop` option of `trilith init`.
+    """
     if not chunks:
         return
+
     examples = concat_batches(chunks)
-    notes: list[tuple[str, str]] = []
-    for check in (ids.check_ids, labels.check_label_effects):
-        with suppress(FeatureError):  # Training reports a missing column.
-            notes += check(spec, examples)
-    for (_, note), omitted in limit_similar(
-        notes, lambda entry: tuple(entry[1].removeprefix(entry[0]).split()[:2])
-    ):
-        others = ", ".join(column for column, _ in omitted)
-        yield f"{note}. These columns have the same problem: {others}" if others else note
+    notes: list[Note] = []
+    with suppress(FeatureError):  # Training reports a missing column.
+        notes += ids.check_ids(spec, examples)
+    with suppress(FeatureError):
+        for column, leak in labels.find_leaking_columns(spec, examples):
+            notes.append(leak.to_note(column, advises_drop=advises_drop))
+
+    for note, omitted in limit_similar(notes, lambda note: note.kind):
+        if omitted:
+            others = ", ".join(str(other.column) for other in omitted)
+            note = replace(note, text=f"{note.text}. These columns have the same problem: {others}")
+        yield note
 
 
-def merge_warnings(notes: Sequence[str], more: Iterable[str]) -> list[str]:
-    """Add the warnings about another sample, except those that differ only after a colon or a quote."""
-    reported = {re.split("[:']", note)[0] for note in notes}
-    return [*notes, *(note for note in more if re.split("[:']", note)[0] not in reported)]
-
-
-def _check_first_values(preview: DataPreview) -> Iterator[str]:
+def _check_first_values(preview: DataPreview) -> Iterator[Note]:
     chunks = []
     explode = preview.examples.explode
     for records in preview.chunks:
         fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
         first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
-        yield from ids.check_rounded_ids(preview.examples.features, first)
+        yield from ids.rounded_id_notes(preview.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             chunks.append(first if explode is None else explode.explode(first).columns)
-    yield from check_values(preview.examples, chunks)
+    yield from check_values(preview.examples, chunks, advises_drop=preview.advises_drop)
 
 
-def _check_renamed_columns(preview: DataPreview) -> Iterable[str]:
+def _check_renamed_columns(preview: DataPreview) -> Iterable[Note]:
     if not preview.heads:
         return ()
     from trilith.ingest.sources.checks.unrelated_files import attached_rename_warning
 
-    return dict.fromkeys(filter(None, map(attached_rename_warning, preview.heads)))
+    warnings = [attached_rename_warning(head) for head in preview.heads]
+    return [Note(NoteKind.FILE_FORMAT, warning) for warning in warnings if warning]
 
 
-def _check_pause_tolerance(preview: DataPreview) -> Iterator[str]:
+def _check_pause_tolerance(preview: DataPreview) -> Iterator[Note]:
     """Warn if the join settings tolerate only short pauses of the event producers."""
     join = preview.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
         yield (
-            f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
-            "other stream continues, windows close without their records and clicks become negatives; "
-            "set it to the longest such pause"
+            Note(
+                NoteKind.SETTING,
+                f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
+                "other stream continues, windows close without their records and clicks become negatives; "
+                "set it to the longest such pause",
+            )
         )
 
 
-def _check_missing_join(preview: DataPreview) -> Iterator[str]:
+def _check_missing_join(preview: DataPreview) -> Iterator[Note]:
     if (reason := missing_join_reason(preview.job)) is not None:
-        yield f"feedback is rejected unless another job joins it: {reason}"
+        yield Note(NoteKind.SETTING, f"feedback is rejected unless another job joins it: {reason}")
 
 
-def _check_numeric_only_model(preview: DataPreview) -> Iterator[str]:
+def _check_numeric_only_model(preview: DataPreview) -> Iterator[Note]:
     """Warn if a linear model has no IDs, and therefore takes one default step for each large batch."""
     settings = preview.job.settings
     features = preview.examples.features
     is_tuned = settings.train.batch_size or settings.dense.optimizer or settings.labels
-    if (
-        settings.model.kind == "logistic"
-        and features.dense
-        and not (features.fid_features or is_tuned)
-    ):
-        advice = "set train.batch_size: 16"
-        first = features.dense[0]
-        if type(first) is Numeric and not (first.date_format or first.number_format):
-            entry = f"{{name: sign, kind: bucketised, column: {first.columns[0]}, boundaries: [0]}}"
-            advice = f"add a feature with IDs, such as {entry}, or {advice}"
-        yield (
-            "all features are numeric, so the model is updated once for each batch and learns slowly: "
-            f"{advice}"
-        )
+    has_only_numbers = features.dense and not features.fid_features
+    if settings.model.kind != "logistic" or not has_only_numbers or is_tuned:
+        return
+
+    advice = "set train.batch_size: 16"
+    first = features.dense[0]
+    is_plain_number = type(first) is Numeric and not (first.date_format or first.number_format)
+    if is_plain_number:
+        entry = f"{{name: sign, kind: bucketised, column: {first.columns[0]}, boundaries: [0]}}"
+        advice = f"add a feature with IDs, such as {entry}, or {advice}"
+    yield Note(
+        NoteKind.SETTING,
+        "all features are numeric, so the model is updated once for each batch and learns slowly: "
+        f"{advice}",
+    )
 
 
-def _check_sum_pooling(preview: DataPreview) -> Iterator[str]:
+def _check_sum_pooling(preview: DataPreview) -> Iterator[Note]:
     """Warn about each history whose `pooling: sum` can make training diverge."""
     for feature in preview.examples.features.features:
         if is_unstable_sum_pooling(feature, preview.job):
-            yield unstable_sum_warning(feature.name)
+            yield Note(NoteKind.SETTING, unstable_sum_warning(feature.name))
+
+
+def _check_ignored_keys(preview: DataPreview) -> Iterable[Note]:
+    return [Note(NoteKind.SETTING, warning) for warning in task_of(preview.job).warnings()]
 
 
 # Each check yields warnings that name the setting to fix.
-_CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
+_CHECKS: Sequence[Callable[[DataPreview], Iterable[Note]]] = (
     _check_renamed_columns,  # first, so that the reader does not log the same warning again
     times.check_timestamps,
     times.check_time_order,
@@ -136,7 +150,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _check_missing_join,
     _check_numeric_only_model,
     _check_sum_pooling,
-    lambda preview: task_of(preview.job).warnings(),
+    _check_ignored_keys,
 )
 
 
@@ -144,6 +158,18 @@ def collect_data_warnings(
     job: LoadedJob, examples: ExampleSpec, source: Source | None, *, workers: int = 1
 ) -> list[str]:
     """Return one-line warnings about the first records. Without a source, only the settings are checked."""
+    return [note.text for note in collect_notes(job, examples, source, workers=workers)]
+
+
+def collect_notes(
+    job: LoadedJob,
+    examples: ExampleSpec,
+    source: Source | None,
+    *,
+    workers: int,
+    advises_drop: bool = False,
+) -> list[Note]:
+    """Run every check on the first records, and return the distinct notes. See DataPreview for the arguments."""
     heads = [] if source is None else list(first_records(source))
-    preview = DataPreview(job, examples, heads, source, workers)
+    preview = DataPreview(job, examples, heads, source, workers, advises_drop)
     return [*dict.fromkeys(note for check in _CHECKS for note in check(preview))]

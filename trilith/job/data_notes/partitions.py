@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.tasks import task_of
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
@@ -23,21 +24,27 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.preview import DataPreview
 
 
-def check_user_overlap(preview: DataPreview) -> Iterator[str]:
+def check_user_overlap(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
     user = task_of(preview.job).user
     if user is None or preview.workers < 2:
         return
+
     for pair in combinations(_users_and_times(preview, user), 2):
         # Partitions that follow each other in time, such as daily files, are never read side by side.
         begin_us = max(times_us.min() for _, times_us in pair)
         end_us = min(times_us.max() for _, times_us in pair)
-        first, other = (users[(at >= begin_us) & (at <= end_us)] for users, at in pair)
+        first, other = (
+            users[(event_us >= begin_us) & (event_us <= end_us)] for users, event_us in pair
+        )
         if np.isin(first, other).any():
             yield (
-                f"{preview.workers} workers read partitions that share users, so a worker misses the events "
-                "that a user has just had in other partitions, and recommendations get worse: partition "
-                f"the stream by {user}, or use one worker"
+                Note(
+                    NoteKind.PARTITIONING,
+                    f"{preview.workers} workers read partitions that share users, so a worker misses the events "
+                    "that a user has just had in other partitions, and recommendations get worse: partition "
+                    f"the stream by {user}, or use one worker",
+                )
             )
             return
 
@@ -47,6 +54,7 @@ def _users_and_times(preview: DataPreview, user: str) -> Iterator[tuple[U64, I64
     features = preview.examples.features
     event_time = preview.examples.event_time
     feature = {feature.name: feature for feature in features.fid_features}[user]
+
     for records in preview.chunks:
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)
@@ -60,11 +68,12 @@ def _users_and_times(preview: DataPreview, user: str) -> Iterator[tuple[U64, I64
                 yield users[is_usable], times_us[is_usable]
 
 
-def check_shared_slate_ids(preview: DataPreview) -> Iterator[str]:
+def check_shared_slate_ids(preview: DataPreview) -> Iterator[Note]:
     """Warn if the same slate ID occurs in several partitions of the stream."""
     column = preview.job.settings.slate_column
     if column is None:
         return
+
     keys = {
         head.span.partition: preview.examples.features.slate_keys(head.columns)
         for head in preview.heads
@@ -72,8 +81,12 @@ def check_shared_slate_ids(preview: DataPreview) -> Iterator[str]:
     for first, other in combinations(keys, 2):
         if is_in_slate(np.intersect1d(keys[first], keys[other])).any():
             yield (
-                f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
-                "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
-                "is trained on before the rest of its slate is predicted, and metrics are too good"
+                Note(
+                    NoteKind.PARTITIONING,
+                    f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
+                    "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
+                    "is trained on before the rest of its slate is predicted, and metrics are too good",
+                    column,
+                )
             )
             return

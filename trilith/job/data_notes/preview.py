@@ -32,6 +32,7 @@ class DataPreview:
     heads: The first records of up to three partitions.
     source: The source from which checks can read more records, or None if only `heads` is available.
     workers: The number of workers that read the data.
+    advises_drop: Whether the warning about a leak names the `--drop` option of `trilith init`.
     """
 
     job: LoadedJob
@@ -39,6 +40,7 @@ class DataPreview:
     heads: Sequence[EventChunk]
     source: Source | None = None
     workers: int = 1
+    advises_drop: bool = False
 
     @cached_property
     def chunks(self) -> list[pa.RecordBatch]:
@@ -71,7 +73,9 @@ def first_records(source: Source) -> Iterator[EventChunk]:
         return  # trilith.Model checks in-memory data itself, and synthetic data needs no checks
     with suppress(SourceError):
         names = source.partitions()
-        for at in sorted({0, len(names) // 2, len(names) - 1} if names else ()):
-            head = next(iter(source.preview(names[at])), None)
+        if not names:
+            return
+        for index in sorted({0, len(names) // 2, len(names) - 1}):
+            head = next(iter(source.preview(names[index])), None)
             if head is not None and head.columns.num_rows:
                 yield head

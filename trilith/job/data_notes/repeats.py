@@ -10,6 +10,7 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.stream.events import row_text
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.data_notes.preview import first_chunk
 from trilith.job.schema.event_source import FilesSource, deduplication_column
 from trilith.model.assembly.event_time import OffsetClock
@@ -29,7 +30,7 @@ _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
 
-def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
+def check_duplicate_events(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if the first records contain duplicate events and source.unique is not set."""
     source = preview.job.settings.source
     if not isinstance(source, FilesSource) or deduplication_column(source) is not None:
@@ -42,21 +43,28 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[str]:
     # Check only plain files. The transaction log of a Delta or Iceberg table already prevents duplicate files.
     if not isinstance(preview.source, FileSource) or not preview.source.files:
         return
+
     is_timed = not isinstance(preview.examples.event_time, OffsetClock)
-    names = _NAMES | _GENERAL if is_timed else _NAMES
+    id_names = _NAMES | _GENERAL if is_timed else _NAMES
     file = preview.source.files[0]
     try:
-        known = make_reader(source, ReadOptions([])).columns(file)
+        columns = make_reader(source, ReadOptions([])).columns(file)
     except SourceError:
         return
-    for name in (name for name in known if re.sub("[^a-z]", "", name.lower()) in names):
-        wanted = [column for column in known if column in (name, *preview.examples.columns)]
+
+    id_columns = [name for name in columns if re.sub("[^a-z]", "", name.lower()) in id_names]
+    for name in id_columns:
+        wanted = [column for column in columns if column in (name, *preview.examples.columns)]
         head = first_chunk(make_reader(source, ReadOptions(wanted)).read(file, 0))
         if head is not None and (repeated := _count_duplicate_ids(head, name)):
             yield (
-                f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
-                "earlier record, and are trained on again; to skip duplicates, set source.unique: "
-                f"{name}"
+                Note(
+                    NoteKind.DUPLICATE_EVENTS,
+                    f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
+                    "earlier record, and are trained on again; to skip duplicates, set source.unique: "
+                    f"{name}",
+                    name,
+                )
             )
             return
 
@@ -68,11 +76,12 @@ def _count_duplicate_ids(head: EventChunk, name: str) -> int:
     """
     column, _ = to_identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
-    distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)
-    again = np.flatnonzero(first[numbers] != np.arange(len(fids)))
-    again = again[fids[again] != missing_fid(_NO_SLOT)]
+    distinct, first_rows, codes = np.unique(fids, return_index=True, return_inverse=True)
+    repeat_rows = np.flatnonzero(first_rows[codes] != np.arange(len(fids)))
+    repeat_rows = repeat_rows[fids[repeat_rows] != missing_fid(_NO_SLOT)]
     if 2 * len(distinct) < len(fids):
         return 0
-    pairs = zip(again.tolist(), first[numbers[again]].tolist(), strict=True)
+
+    pairs = zip(repeat_rows.tolist(), first_rows[codes[repeat_rows]].tolist(), strict=True)
     are_copies = all(row_text(head.columns, a) == row_text(head.columns, b) for a, b in pairs)
-    return len(again) if are_copies else 0
+    return len(repeat_rows) if are_copies else 0

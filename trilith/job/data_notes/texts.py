@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow.types as pt
 
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.list_parsing import WEIGHTED_ID, parse_bracketed_list
 from trilith.model.features import ValueFeature
 
@@ -17,19 +18,34 @@ if TYPE_CHECKING:
 
 # Fewer strings are inconclusive.
 _LEAST_TEXTS = 8
+_PARSED_TEXTS = 200
+# The separators to try, in order. Hive and similar tools write the control characters.
+_SEPARATORS = "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ "
+# These also occur within single values, so they count only if the parts recur.
+_AMBIGUOUS_SEPARATORS = ";,^ "
+# A part with a digit, or a padding token such as <PAD>, is an ID rather than a word.
+_CODE = re.compile(r"(?i)\d|^\W?pad\W?$")
 
 
-def check_list_separators(preview: DataPreview) -> Iterator[str]:
+def check_list_separators(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning for each multi-valued feature whose separator does not match its strings."""
     for feature in preview.examples.features.features:
-        if isinstance(feature, ValueFeature) and feature.has_many:
-            texts = _sample_strings(preview, feature.column)
-            sign = infer_separator(texts) if len(texts) >= _LEAST_TEXTS else None
-            if sign and not any(feature.separator in text for text in texts if feature.separator):
-                yield (
+        if not (isinstance(feature, ValueFeature) and feature.has_many):
+            continue
+        texts = _sample_strings(preview, feature.column)
+        is_split = feature.separator and any(feature.separator in text for text in texts)
+        if is_split or len(texts) < _LEAST_TEXTS:
+            continue
+
+        if separator := infer_separator(texts):
+            yield (
+                Note(
+                    NoteKind.LIST_SEPARATOR,
                     f"feature {feature.name} reads strings such as {texts[0]!r} as one value each: "
-                    f"set separator: {sign!r} if {sign.strip() or 'a space'} separates them"
+                    f"set separator: {separator!r} if {separator.strip() or 'a space'} separates them",
+                    feature.column,
                 )
+            )
 
 
 def _sample_strings(preview: DataPreview, column: str) -> list[str]:
@@ -43,26 +59,42 @@ def _sample_strings(preview: DataPreview, column: str) -> list[str]:
 
 def are_bracketed_lists(texts: Sequence[str], separator: str | None) -> bool:
     """Return whether training parses most of the strings as lists in brackets, and none as one value."""
-    parsed = {text: parse_bracketed_list(text, separator) for text in texts[:200]}
-    is_single = any(values == (text,) for text, values in parsed.items())
-    return not is_single and 2 * sum(map(bool, parsed.values())) >= len(parsed) > 0
+    parsed = {text: parse_bracketed_list(text, separator) for text in texts[:_PARSED_TEXTS]}
+    has_single_value = any(values == (text,) for text, values in parsed.items())
+    if has_single_value or not parsed:
+        return False
+    lists = sum(bool(values) for values in parsed.values())
+    return 2 * lists >= len(parsed)
 
 
 def infer_separator(texts: Sequence[str]) -> str | None:
     """Return the `separator` that distinct strings need to be read as lists of recurring IDs, or None."""
     if are_bracketed_lists(texts, None):
         return None
-    for sign in ", ":  # PostgreSQL, Java and Go write lists without quotes
-        if any(sign in text for text in texts) and are_bracketed_lists(texts, sign):
-            return sign
-    for sign in "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ ":
-        if sum(sign in text for text in texts) < max(2, 0.1 * len(texts)):
-            continue
-        parts = [part.strip() for text in texts for part in text.split(sign)]
-        is_coded = sum(bool(re.search(r"(?i)\d|^\W?pad\W?$", p)) for p in parts) > 0.9 * len(parts)
-        is_prose = sign in ", " and not is_coded and any(" " in text for text in texts)
-        ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in {*parts}}
-        if not is_prose and (sign not in ";,^ " or len(ids) < 0.7 * len(parts)):
+    for separator in ", ":  # PostgreSQL, Java and Go write lists without quotes
+        if any(separator in text for text in texts) and are_bracketed_lists(texts, separator):
+            return separator
+
+    for separator in _SEPARATORS:
+        if _splits_into_ids(texts, separator):
             # With a separator, training would reject objects as malformed lists.
-            return None if parse_bracketed_list(texts[0], sign) is None else sign
+            is_malformed = parse_bracketed_list(texts[0], separator) is None
+            return None if is_malformed else separator
     return None
+
+
+def _splits_into_ids(texts: Sequence[str], separator: str) -> bool:
+    """Return whether a character is common in the strings, and separates IDs rather than prose."""
+    is_common = sum(separator in text for text in texts) >= max(2, 0.1 * len(texts))
+    if not is_common:
+        return False
+
+    parts = [part.strip() for text in texts for part in text.split(separator)]
+    are_codes = sum(bool(_CODE.search(part)) for part in parts) > 0.9 * len(parts)
+    is_prose = separator in ", " and not are_codes and any(" " in text for text in texts)
+    if is_prose:
+        return False
+
+    ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in set(parts)}
+    ids_recur = len(ids) < 0.7 * len(parts)
+    return ids_recur or separator not in _AMBIGUOUS_SEPARATORS

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.columns.arrow import take_rows
@@ -28,7 +29,13 @@ if TYPE_CHECKING:
 _YEAR_US = 31_556_952_000_000
 # Numbers count as times only from 1990 to 2050. A reading before 2032 is preferred, because 2024031409 is
 # more likely an hour in 2024 than a second in 2034.
-EARLIEST_US, _LIKELY_US, _LATEST_US = 20 * _YEAR_US, 62 * _YEAR_US, 80 * _YEAR_US
+EARLIEST_US = 20 * _YEAR_US
+_LIKELY_US = 62 * _YEAR_US
+_LATEST_US = 80 * _YEAR_US
+# A format is tried on all values only if it parses half of about this many.
+_PROBES = 20
+# A format must fit this share of the values. A few invalid times do not rule it out.
+_FITTING_SHARE = 0.9
 # The patterns of dates that are written as integers, by their number of digits.
 DIGIT_PATTERNS = {
     6: ("%y%m%d",),
@@ -64,31 +71,37 @@ def guess_formats(values: Column, formats: Iterable[str], *, are_numbers: bool) 
 
     formats: Units and strptime patterns, of which the earlier ones are preferred.
     """
-    probes = take_rows(values, np.arange(0, len(values), len(values) // 20 + 1))
-    readings: dict[str, I64] = {}
+    probes = take_rows(values, np.arange(0, len(values), len(values) // _PROBES + 1))
+    readings: dict[str, I64] = {}  # the valid times, by format
     for form in formats:
         spec = EventTimeSpec("time", form)
         if (read_times(probes, spec) >= 0).mean() >= 0.5:
             times = read_times(values, spec)
-            if (times >= 0).mean() >= 0.9:
+            if (times >= 0).mean() >= _FITTING_SHARE:
                 readings[form] = times[times >= 0]
                 if form == AUTO and not are_numbers:
                     break
-    if not are_numbers:
-        return _best_patterns(readings)
-    return [
-        form
-        for end_us in (_LIKELY_US, _LATEST_US)
-        for form, times in readings.items()
-        # A unit that is inferred from the digits is rarely plausible by chance, so it needs only a majority.
-        if ((times >= EARLIEST_US) & (times < end_us)).mean() > (0.5 if form == AUTO else 0.9)
-    ][:1]
+
+    return _first_plausible_format(readings) if are_numbers else _best_patterns(readings)
+
+
+def _first_plausible_format(readings: Mapping[str, I64]) -> list[str]:
+    """Return the first format that turns numbers into plausible dates, or an empty list."""
+    for end_us in (_LIKELY_US, _LATEST_US):
+        for form, times in readings.items():
+            # A unit that is inferred from the digits is rarely plausible by chance, so it needs only a majority.
+            needed_share = 0.5 if form == AUTO else _FITTING_SHARE
+            if ((times >= EARLIEST_US) & (times < end_us)).mean() > needed_share:
+                return [form]
+    return []
 
 
 def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
     """Choose among readings of dates such as 01/02/2024: by valid values, then by order, then by span."""
     fits = {form: (len(us), bool((np.diff(us) >= 0).all())) for form, us in readings.items()}
     best = {form: us for form, us in readings.items() if fits[form] == max(fits.values())}
+
+    # Patterns that give the same times are not ambiguous, so keep only the first of them.
     distinct: dict[bytes, str] = {}
     for form, times in best.items():
         dates = times.astype("M8[us]")
@@ -98,12 +111,14 @@ def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
     return [*distinct.values()]
 
 
-def check_timestamps(preview: DataPreview) -> Iterable[str]:
+def check_timestamps(preview: DataPreview) -> Iterable[Note]:
     """Return a warning if timestamps are implausible or cannot be parsed."""
     spec = preview.examples.event_time
     if preview.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return ()
-    return [*filter(None, (_timestamp_warning(spec, chunk) for chunk in preview.chunks))][:1]
+    warnings = [_timestamp_warning(spec, chunk) for chunk in preview.chunks]
+    notes = [Note(NoteKind.TIME_FORMAT, warning, spec.column) for warning in warnings if warning]
+    return notes[:1]
 
 
 def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | None:
@@ -112,27 +127,33 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
     # A few bad timestamps do not indicate a wrong setting.
     if ((times >= EARLIEST_US) & (times < _LIKELY_US)).sum() >= len(times) / 2:
         return None
+
     numbers = parse_numbers(column)
     present = np.flatnonzero(~numbers.missing_mask)
     if not len(present):
         return None
     column = take_rows(column, present)
     times = times[present]
+
     is_read = (times >= 0).mean() >= 0.5
-    read = (
+    reading = (
         f"read as {_format_time(times[times >= 0][0])}"
         if is_read
         else "which is not read as a time"
     )
-    problem = f"{spec.column} holds {format_scalar(column[0])}, {read}"
+    problem = f"{spec.column} holds {format_scalar(column[0])}, {reading}"
     instead = "" if spec.format == AUTO else "; remove the present unit or format"
-    if np.isnan(numbers.values[present]).mean() > 0.5:
+
+    are_strings = np.isnan(numbers.values[present]).mean() > 0.5
+    if are_strings:
         if is_read:
             return None
         patterns = " or ".join(
             f'"{form}"' for form in guess_formats(column, DATE_PATTERNS, are_numbers=False)
         )
         return f"{problem}: set event_time.format: {patterns or 'a matching strptime pattern'}{instead}"
+
+    # The values are numbers, so look for a unit or pattern that makes them plausible dates.
     digits = len(f"{np.nanmedian(numbers.values):.0f}")
     formats = [spec.format, *DIGIT_PATTERNS.get(digits, ()), "s", "ms", "us", "ns"]
     if spec.format == AUTO:  # small numbers with a given unit count from the start of the log
@@ -145,16 +166,17 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
         )
     if form is None or form == spec.format:
         return None
+
     key = f'format: "{form}"' if "%" in form else f"unit: {form}"
-    other = read_times(column, replace(spec, format=form))[0]
-    return f"{problem}; with event_time.{key} it is {_format_time(other)}{instead}"
+    corrected_us = read_times(column, replace(spec, format=form))[0]
+    return f"{problem}; with event_time.{key} it is {_format_time(corrected_us)}{instead}"
 
 
 def _format_time(time_us: int) -> str:
     return f"{datetime.fromtimestamp(int(time_us) / 1e6, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def check_time_order(preview: DataPreview) -> Iterator[str]:
+def check_time_order(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if a file is in reverse time order, or is sorted by something else."""
     event_time = preview.examples.event_time
     section = preview.job.settings.source
@@ -162,13 +184,18 @@ def check_time_order(preview: DataPreview) -> Iterator[str]:
         return  # only files with timestamps can be sorted
     if section.order_by is not None or section.follow:
         return
+
     for head, records in zip(preview.heads, preview.chunks, strict=True):
         times = read_times(records[event_time.column], event_time)
         how = _describe_disorder(times[times >= 0], section.lateness)
         if how is not None:
             yield (
-                f"{display_name(head.span.partition)} {how}: set source.order_by: {event_time.column} to train in "
-                "time order"
+                Note(
+                    NoteKind.TIME_ORDER,
+                    f"{display_name(head.span.partition)} {how}: set source.order_by: {event_time.column} to train in "
+                    "time order",
+                    event_time.column,
+                )
             )
             return
 
@@ -179,10 +206,12 @@ def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
     steps = np.diff(times)
     falls = int((steps < 0).sum())
     rises = int((steps > 0).sum())
-    if falls > 1 + 4 * rises:
+    is_mostly_descending = falls > 1 + 4 * rises
+    if is_mostly_descending:
         return "has its newest record first"
     if lateness_s is None:
         return None
+
     # Training corrects a few times that are far ahead, which would make all later records seem late.
     times = times[times <= np.quantile(times, 0.9)]
     is_late = np.maximum.accumulate(times) - times > lateness_s * 1e6

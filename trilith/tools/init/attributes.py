@@ -43,6 +43,13 @@ _STATUS = re.compile(
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
 _BOOLEANS = word_set("true false t f yes no y n 1 0")
 _DEFAULT_MAX_VALUES = 32
+_LARGEST_MAX_VALUES = 1_000
+# On average, a text has more words than the first number, and an entry of a list has at most the second.
+_TEXT_WORDS = 6
+_ENTRY_WORDS = 4
+# A spreadsheet stores a date as days since 1900. These are the years 1954 and 2064.
+_FIRST_EXCEL_DAY = 20_000
+_LAST_EXCEL_DAY = 60_000
 
 
 def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = False) -> Feature:
@@ -50,39 +57,66 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
     if kind in (None, "numeric") and (formats := date_formats(column)):
         entry = infer_feature(column, kind="numeric").entry | {"date_format": formats[0]}
         return Feature(entry, "a date, in seconds since 1970")
-    separator = _list_separator(column)
+
+    separator = None
     guess = infer_feature(column).entry["kind"]
     if column.numbers is not None:
-        if not column.is_id and not MEASURES.isdisjoint(column.words[-1:] + column.words[:1]):
-            guess = guess if _is_worded(column, {"true", "false"}) else "numeric"
-        elif not GROUPS.isdisjoint(column.words[-1:]):
-            guess = "categorical"
+        guess = _number_kind(column, guess)
     elif not (column.is_typed_list or column.is_stringified_list):
-        is_text = (
-            guess == "multi_valued"
-            and (
-                column.name_has_any_word(TEXTS)
-                or column.separator == " "
-                or np.mean([len(value.split()) for value in column.values[:1_000]]) > 6
-            )
-            and not column.name_has_any_word(word_set("category categories type"))
-        )
-        # Short titles are no prose, but their words also describe the item.
-        is_text |= "".join(column.words) in TEXTS and any(" " in value for value in column.values)
-        separator = separator or (" " if is_text else "|" if varies else None)
+        separator = _string_separator(column, guess, varies=varies)
         guess = "multi_valued" if separator else "categorical"
-        if "price" in column.words[-1:] and _is_mostly_numeric(column):
+        if column.words[-1:] == ("price",) and _is_mostly_numeric(column):
             guess = "numeric"
+
     entry = infer_feature(column, kind=kind or guess).entry
-    entry = {key: value for key, value in entry.items() if key not in ("in_requests", "weights")}
+    entry.pop("in_requests", None)
+    entry.pop("weights", None)
     if entry["kind"] == "multi_valued":
-        entry |= ({"separator": separator} if separator else {}) | {"truncate": True}
+        if separator:
+            entry["separator"] = separator
+        entry["truncate"] = True
         if entry.get("separator") == " ":
             return Feature(entry, f"its first {_DEFAULT_MAX_VALUES} words")
+
         lists = [value.split(separator) for value in column.values] if separator else column.lists
-        if (longest := max(map(len, lists), default=0)) > _DEFAULT_MAX_VALUES:
-            entry["max_values"] = min(longest, 1_000)
+        longest = max(map(len, lists), default=0)
+        if longest > _DEFAULT_MAX_VALUES:
+            entry["max_values"] = min(longest, _LARGEST_MAX_VALUES)
     return Feature(entry, "it describes the item")
+
+
+def _number_kind(column: ColumnProfile, guess: str) -> str:
+    """Return the kind that a name such as price or brand suggests for numbers, or else `guess`."""
+    first_and_last_word = column.words[:1] + column.words[-1:]
+    if not column.is_id and MEASURES.intersection(first_and_last_word):
+        return guess if _is_worded(column, {"true", "false"}) else "numeric"
+    if GROUPS.intersection(column.words[-1:]):
+        return "categorical"
+    return guess
+
+
+def _string_separator(column: ColumnProfile, guess: str, *, varies: bool) -> str | None:
+    """Return the separator that splits an attribute's strings, or None if each is one value."""
+    if separator := _list_separator(column):
+        return separator
+    if _is_text(column, guess):
+        return " "
+    return "|" if varies else None  # a product lists the values of its variants
+
+
+def _is_text(column: ColumnProfile, guess: str) -> bool:
+    # Short titles are no prose, but their words also describe the item.
+    if "".join(column.words) in TEXTS and any(" " in value for value in column.values):
+        return True
+    if guess != "multi_valued" or column.name_has_any_word(word_set("category categories type")):
+        return False
+    if column.name_has_any_word(TEXTS) or column.separator == " ":
+        return True
+    return _mean_words(column.values[:1_000]) > _TEXT_WORDS
+
+
+def _mean_words(texts: Sequence[str]) -> float:
+    return float(np.mean([len(text.split()) for text in texts]))
 
 
 def date_formats(column: ColumnProfile) -> list[str]:
@@ -91,12 +125,16 @@ def date_formats(column: ColumnProfile) -> list[str]:
     Unlike event times, these dates may be before 1970, so they have another parser.
     """
     if (numbers := column.numbers) is not None:
-        are_days = np.nanmin(numbers) > 20_000 and np.nanmax(numbers) < 60_000
+        are_days = np.nanmin(numbers) > _FIRST_EXCEL_DAY and np.nanmax(numbers) < _LAST_EXCEL_DAY
         return ["excel"] if are_days and column.name_has_any_word(_DATES) else []
+
+    # About 300 values suffice. Versions such as 1.2.10 would parse as dates.
     values = column.values[:: len(column.values) // 300 + 1]
     has_versions = any(re.fullmatch(r"(\d\.\d\d?|\d\d\.\d)\.\d\d?", value) for value in values)
     if has_versions and not column.name_has_any_word(_DATES):
         return []
+
+    # Map the parsed times to the first format that gives them. None is an invalid date.
     readings: dict[tuple[int | None, ...], str] = {}
     probes = [value for value in values[:10] if len(value) < 40 and re.search(r"\d\D+\d", value)]
     for form in ("iso", "%Y/%m/%d", "%Y/%m/%d %H:%M:%S", *DATE_PATTERNS):
@@ -104,6 +142,8 @@ def date_formats(column: ColumnProfile) -> list[str]:
             readings.setdefault(tuple(date_seconds(value, form) for value in values), form)
         if any(None not in reading for reading in readings) and form == "iso":
             break
+
+    # Keep the formats with the fewest invalid dates, if those are at most a tenth.
     invalid = min([len(values) // 10, *(reading.count(None) for reading in readings)])
     return [form for reading, form in readings.items() if reading.count(None) == invalid][:2]
 
@@ -117,11 +157,12 @@ def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile
         for column in sorted(stocks, key=lambda column: not is_flag(column))
         if is_flag(column) or column.numbers is not None
     ]
+
     # A column that withdraws every item is not maintained.
     return [
-        c
-        for c in (*usable[:1], *filter(is_status, columns))
-        if not all(v.lower() in UNAVAILABLE_WORDS for v in c.values)
+        candidate
+        for candidate in (*usable[:1], *filter(is_status, columns))
+        if not all(value.lower() in UNAVAILABLE_WORDS for value in candidate.values)
     ]
 
 
@@ -142,6 +183,7 @@ def is_negated_flag(column: ColumnProfile) -> bool:
 
 
 def _is_worded(column: ColumnProfile, words: Collection[str]) -> bool:
+    """Return whether most values are among `words`, also as the end of a URL such as schema.org/InStock."""
     is_known = np.array(
         [value.rpartition("/")[2].lower() in words for value in column.values], np.bool_
     )
@@ -152,24 +194,28 @@ def _is_mostly_numeric(column: ColumnProfile) -> bool:
     return bool(np.isfinite(parse_numbers(column.column).values).sum() > 0.5 * column.present.sum())
 
 
+def _most_common_separator(values: Sequence[str]) -> str:
+    return max("|;,", key=lambda separator: sum(separator in value for value in values))
+
+
 def _list_separator(column: ColumnProfile) -> str | None:
     """Return the delimiter of lists such as "Drama, Science Fiction", as opposed to the commas of a text."""
-    if column.numbers is not None or column.is_typed_list or column.is_stringified_list:
-        return None
-    is_named = column.name_has_any_word(_LISTS)
-    if column.name_has_any_word(TEXTS) and not is_named:
+    has_list_name = column.name_has_any_word(_LISTS)
+    if column.name_has_any_word(TEXTS) and not has_list_name:
         return None
     values = column.values[:3_000]
     if column.words[-1:] == ("category",) and any(" > " in value for value in values):
         return None  # one path in a taxonomy, such as "Food, Beverages & Tobacco > Tea"
-    separator = max("|;,", key=lambda sign: sum(sign in value for value in values))
+
+    separator = _most_common_separator(values)
     lists = [value for value in values if separator in value]
     parts = [part.strip() for value in lists for part in value.split(separator)]
     if not parts and column.words[-1:] in (("tags",), ("genres",), ("categories",)):
         return column.separator or ","  # a later item may have several
-    if not parts or (np.mean([len(part.split()) for part in parts]) > 4 and not is_named):
+    if not parts or (_mean_words(parts) > _ENTRY_WORDS and not has_list_name):
         return column.separator
-    recur = len({*parts} - {*values}) < 0.7 * len(parts)
+
+    parts_recur = len({*parts} - {*values}) < 0.7 * len(parts)
     # Combinations make up many of a list's values, but few names are like "Little, Brown".
     is_usual = separator != "," or len(lists) >= 0.2 * len(values)
-    return separator if is_named or (recur and is_usual) else column.separator
+    return separator if has_list_name or (parts_recur and is_usual) else column.separator

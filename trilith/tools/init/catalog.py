@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from trilith.ingest.sources.items import shop_exports
 from trilith.ingest.sources.items.item_rows import DRAFT_VALUES, LISTED
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.tools.init.attributes import (
     GROUPS,
     TEXTS,
@@ -23,12 +24,21 @@ from trilith.tools.init.attributes import (
     is_negated_flag,
     is_status,
 )
+from trilith.tools.init.closed_loop import FEED_COLUMNS
 from trilith.tools.init.columns import ColumnProfile, find_column, word_set
 from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.event_time import describe_ambiguity
-from trilith.tools.init.features import Feature, uselessness_reason
-from trilith.tools.init.job_text import FEED_COLUMNS
+from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
+from trilith.tools.init.features import Feature, exclude_if_useless
+from trilith.tools.init.item_ids import (
+    HANDLE,
+    PAGE_WORDS,
+    best_item_id,
+    is_distinct,
+    is_grouped,
+    varies_within_items,
+)
 from trilith.tools.init.label import (
     ACTIONS,
     LABELS,
@@ -36,14 +46,8 @@ from trilith.tools.init.label import (
     has_labeled_items,
     has_outcome_name,
 )
-from trilith.tools.init.recommender import (
-    ID_ENDINGS,
-    ROLES,
-    RecommenderDrafter,
-    best_column_by_name,
-    id_feature,
-    may_be_id,
-)
+from trilith.tools.init.recommender import RecommenderDrafter
+from trilith.tools.init.roles import ID_ENDINGS, ROLES, best_column_by_name, id_feature, may_be_id
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,19 +55,16 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
 
-# A list of items may name a few of them twice.
-_DISTINCT = 0.95
-# A handle names a product, and its variants repeat it.
-_HANDLE = ("handle",)
 _PARENTS = "parent|parentid|parentsku"
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
 _OBJECTS = re.compile(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""")
-_PAGE_WORDS = word_set(
-    "image images img thumbnail seo poster email tax taxable download button visible position allow allowed policy"
-)
 _EXAMPLE_WORDS = word_set("request impression transaction order")
 _TARGETS = word_set("target outcome reward")
 _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "dislike": -1}
+# Fewer titles may be distinct by chance.
+_FEWEST_TITLES = 50
+# A table of two columns with more rows per item than this lists users and their items.
+_MOST_VARIANTS = 5
 
 
 class CatalogDrafter(RecommenderDrafter):
@@ -76,52 +77,67 @@ class CatalogDrafter(RecommenderDrafter):
     def item_column(self, *, is_certain: bool = False) -> ColumnProfile | None:
         """Return the ID column if the data is a list of items. `is_certain` says that it is no log."""
         options = self._options
-        free = [*filter(may_be_id, self._unused_columns([]))]
-        if options.item is not None:
-            item: ColumnProfile | None = find_column(self._columns, options.item, "--item")
-        elif len(self._columns) == 1:
-            [item] = self._columns.values()
-        elif (item := self._export_column(self._export.id)) is None or not item.values:
-            item = min((column for column in free if _id_rank(column)), key=_id_rank, default=None)
+        candidates = [column for column in self._unused_columns([]) if may_be_id(column)]
+        item = self._best_id_column(candidates)
         if item is None or item.is_typed_list or item.is_nested or not item.values:
             return None
         if is_certain or options.has_catalog_rules:
             return item
-        others = [column for column in free if column is not item]
-        if options.user is not None:
-            with suppress(InitError):
-                find_column(self._columns, options.user, "--user")
-                return None
-        # A log has no new title in each record, so a user beside such titles is their author.
-        elif best_column_by_name(others, ROLES["user"]) and not (
-            item.words[-1:] == _HANDLE
-            or any(
-                c.words == ("title",) and len(c.values) >= 50 and _is_distinct(c) for c in others
-            )
-        ):
+
+        others = [column for column in candidates if column is not item]
+        if self._has_user(item, others):
             return None
-        if _is_distinct(item) or item.words == _HANDLE or self._export.name:
+        if is_distinct(item) or item.words == HANDLE or self._export.name:
             return item
-        # Without a user's name, only the absence of event times tells variants from events.
-        is_timed = any(_varies(times.column, item) for times in self._times.values())
-        is_log = is_timed or (len(self._columns) == 2 and len(item.codes) > 5 * len(item.values))
-        return None if is_log or not (_is_grouped(item) or self._has_product_columns()) else item
+        return item if self._repeats_are_variants(item) else None
+
+    def _best_id_column(self, candidates: Sequence[ColumnProfile]) -> ColumnProfile | None:
+        if self._options.item is not None:
+            return find_column(self._columns, self._options.item, "--item")
+        if len(self._columns) == 1:
+            return next(iter(self._columns.values()))
+        exported = self._export_column(self._export.id)
+        if exported is not None and exported.values:
+            return exported
+        return best_item_id(candidates)
+
+    def _has_user(self, item: ColumnProfile, others: Sequence[ColumnProfile]) -> bool:
+        """Return whether a column names the user of an event, which makes the data a log."""
+        if self._options.user is not None:
+            try:
+                find_column(self._columns, self._options.user, "--user")
+            except InitError:
+                return False
+            return True
+        if best_column_by_name(others, ROLES["user"]) is None or item.words[-1:] == HANDLE:
+            return False
+
+        # A log has no new title in each record, so a user beside such titles is their author.
+        titles = [column for column in others if column.words == ("title",)]
+        return not any(
+            len(title.values) >= _FEWEST_TITLES and is_distinct(title) for title in titles
+        )
+
+    def _repeats_are_variants(self, item: ColumnProfile) -> bool:
+        """Return whether the rows with the same ID are variants of a product, rather than events."""
+        has_event_times = any(
+            varies_within_items(times.column, item) for times in self._times.values()
+        )
+        repeats_often = len(item.codes) > _MOST_VARIANTS * len(item.values)
+        if has_event_times or (len(self._columns) == 2 and repeats_often):
+            return False
+        return is_grouped(item) or self._has_product_columns()
 
     def has_label(self, item: ColumnProfile) -> bool:
         """Return whether a column such as `clicked` makes the rows examples."""
         if not self._describes_items(item):
             with suppress(InitError):
                 return bool(find_label_column(self._columns, None, are_named=True))
-        most = 2 if self._has_product_columns() and _is_distinct(item) else len(item.codes)
+
+        # In a list of products, a count such as `purchased` is an attribute.
+        must_be_binary = self._has_product_columns() and is_distinct(item)
         return any(
-            has_labeled_items(column)
-            or (has_outcome_name(column, ACTIONS) and column.is_list)
-            or (has_outcome_name(column, _TARGETS) and column.numbers is not None)
-            or (
-                has_outcome_name(column, LABELS | ACTIONS)
-                and 1 < len(column.values) <= (2 if column.numbers is None else most)
-            )
-            for column in self._columns.values()
+            _is_outcome(column, must_be_binary=must_be_binary) for column in self._columns.values()
         )
 
     def build_catalog_draft(self, item: ColumnProfile, logged: Sequence[str] = ()) -> Draft:
@@ -136,12 +152,16 @@ class CatalogDrafter(RecommenderDrafter):
                 "the file is a list of items, so leave out --time; if it is a log of events, give the "
                 "column of the user as --user"
             )
-        ids = {"user": options.user or "user"} | ({"guest": options.guest} if options.guest else {})
+
+        ids = {"user": options.user or "user"}
+        if options.guest:
+            ids["guest"] = options.guest
         features = [
             Feature({"name": name, "kind": "categorical"}, f"requests name the {role}")
             for role, name in ids.items()
         ]
         features.append(id_feature(item, "item"))
+
         model: dict[str, Any] = {
             "kind": RECOMMENDER,
             **ids,
@@ -153,20 +173,30 @@ class CatalogDrafter(RecommenderDrafter):
             model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
             self._reasons["model.weights"] = f"by {event}; --weight TYPE=NUMBER adds a type"
         self._sections |= {"model": model, "stages": {"catalog_rows": rows}}
+
         used = [item, *filter(None, map(self._export_column, links))]
-        features += self._infer_attributes(np.full_like(item.codes, -1), item, model["item"], used)
+        no_visitors = np.full_like(item.codes, -1)
+        features += self._infer_attributes(no_visitors, item, model["item"], used)
+
         source = self._sections["source"]
         is_quoted = "quote" not in source and len(source.get("delimiter", ",")) == 1
         if source["format"] in ("csv", "tsv") and is_quoted:
             source["newlines_in_values"] = True  # the next export may have them
+
         self._reasons |= {
             "model": "the file is a list of items",
             "model.repeats": "whether clicked items may return",
             "model.catalog_only": "an event does not add an unlisted item",
             "stages.catalog_rows": "how rows become items",
         }
-        if not (self._export.name or _is_grouped(item)):
-            self._notes.append(f"if the rows with the same {item.name} are events, give --user")
+        if not (self._export.name or is_grouped(item)):
+            self._notes.append(
+                Note(
+                    NoteKind.GUESS,
+                    f"if the rows with the same {item.name} are events, give --user",
+                    item.name,
+                )
+            )
         return replace(
             self._build_draft(None, features, label=None, item=item.name), is_catalog=True
         )
@@ -175,7 +205,7 @@ class CatalogDrafter(RecommenderDrafter):
         """Return whether more than the distinct IDs suggests a catalog, since examples may have them too."""
         columns = [*self._columns.values()]
         return not item.name_has_any_word(_EXAMPLE_WORDS) and bool(
-            item.words == _HANDLE
+            item.words == HANDLE
             or self._export.name
             or best_column_by_name([item], ROLES["item"])
             or self._has_product_columns()
@@ -202,33 +232,50 @@ class CatalogDrafter(RecommenderDrafter):
             for name, _, value in (pair.partition("=") for pair in pairs):
                 column = self._find_column(name, f"--{key.replace('_', '-')}")
                 keys.setdefault(key, {}).setdefault(column, []).append(value)
-        named = {"".join(c.words): c.name for c in self._unused_columns([self._columns[item]])}
-        guess = None if export.name else named.get(shop_exports.find_name(_PARENTS, named))
-        if parent := options.parent or guess:
-            link: dict[str, Any] = {"parent_key": named.get("sku", export.parent_key)}
-            link["parent"] = self._find_column(parent, "--parent")
+
+        by_plain_name = {
+            "".join(c.words): c.name for c in self._unused_columns([self._columns[item]])
+        }
+        parent = options.parent
+        if not parent and not export.name:
+            parent = by_plain_name.get(shop_exports.find_name(_PARENTS, by_plain_name))
+        if parent:
+            link: dict[str, Any] = {
+                "parent_key": by_plain_name.get("sku", export.parent_key),
+                "parent": self._find_column(parent, "--parent"),
+            }
             export = replace(export, **link)
             keys |= link
+
+        # Variants remain separate items if the log names more variants than products.
         columns = {name: column.column for name, column in self._columns.items()}
-        parents = export.arrange(columns, item)[0]
-        children = np.flatnonzero(parents != np.arange(len(parents)))
+        parent_rows = export.arrange(columns, item)[0]
+        variant_rows = np.flatnonzero(parent_rows != np.arange(len(parent_rows)))
         ids = np.array(shop_exports.cells_of(item, columns), object)
-        variants, products = ({*logged} & {*ids[rows]} for rows in (children, parents[children]))
-        keys["keep_variants"] = len(variants) > len(products)
+        logged_variants = set(logged) & set(ids[variant_rows])
+        logged_products = set(logged) & set(ids[parent_rows[variant_rows]])
+        keys["keep_variants"] = len(logged_variants) > len(logged_products)
+
         source = self._sections["source"]
         if export.mixes_decimals and source["format"] in ("csv", "tsv"):
             if source.get("thousands") == ".":  # inferred from weights such as 1.250
                 del source["thousands"]
             source["decimal"] = "."
-            columns = {name: shop_exports.with_decimal_points(own) for name, own in columns.items()}
+            columns = {
+                name: shop_exports.with_decimal_points(cells) for name, cells in columns.items()
+            }
         if export.name:
-            self._columns = {name: ColumnProfile(name, own) for name, own in columns.items()}
+            self._columns = {name: ColumnProfile(name, cells) for name, cells in columns.items()}
+
         links = [export.parent, export.parent_key, export.children[0]]
-        return {key: value for key, value in keys.items() if value}, links if len(children) else []
+        return {key: value for key, value in keys.items() if value}, links if len(
+            variant_rows
+        ) else []
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         if self._options.available is not None:
             return super()._stock_column(used)
+
         keys = self._sections["stages"]["catalog_rows"]
         columns = availability_columns(self._unused_columns(used))
         if stock := self._export_column(self._export.stock):
@@ -237,27 +284,39 @@ class CatalogDrafter(RecommenderDrafter):
                 self._computed_stock(stock.name),
                 *(c for c in columns if is_status(c) and c.name not in ruled),
             ]
+
         self._notes += [
-            f"{column.name} withdraws no items; if it should, give --sold-out COLUMN=VALUE"
+            Note(
+                NoteKind.GUESS,
+                f"{column.name} withdraws no items; if it should, give --sold-out COLUMN=VALUE",
+                column.name,
+            )
             for column in filter(is_negated_flag, self._unused_columns(used))
             if column.name not in keys.get("hidden", {}) | keys.get("sold_out", {})
         ]
-        # Only `published` knows words such as unlisted, so it also lists a status that serves as the stock.
-        if published := [
-            c.name
-            for at, c in enumerate(columns)
-            if at or (c.numbers is None and {*DRAFT_VALUES}.intersection(c.values))
-        ]:
+
+        # The first column serves as the stock, and the others go under `published`. Only `published`
+        # knows words such as unlisted, so it also lists a first column that has them.
+        published = [column.name for column in columns[1:]]
+        if columns and _has_draft_values(columns[0]):
+            published.insert(0, columns[0].name)
+        if published:
             keys["published"] = published
-            self._notes.append(f"drafts are hidden by {' and '.join(published)}")
+            self._notes.append(
+                Note(NoteKind.GUESS, f"drafts are hidden by {' and '.join(published)}")
+            )
+
         if columns:
             return columns[0]
         if self._export.hidden or keys.keys() & {"hidden", "sold_out"}:
             return self._computed_stock(LISTED)
         if flags := [c.name for c in self._unused_columns(used) if is_flag(c)]:
             self._notes.append(
-                f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available "
-                "or --hidden. To predict it instead, give it as --label"
+                Note(
+                    NoteKind.GUESS,
+                    f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available "
+                    "or --hidden. To predict it instead, give it as --label",
+                )
             )
         return None
 
@@ -268,93 +327,72 @@ class CatalogDrafter(RecommenderDrafter):
         return stock
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
-        feature = infer_attribute(column, kind, varies=_varies(column, item))
+        feature = infer_attribute(column, kind, varies=varies_within_items(column, item))
         if "date_format" in feature.entry and len(formats := date_formats(column)) > 1:
             if self._options.time_format not in formats:
                 raise InitError(f"{column.name}: {describe_ambiguity(*formats)}")
             feature.entry["date_format"] = self._options.time_format
         return feature
 
-    def _exclusion_reason(
+    def _check_column(
         self, column: ColumnProfile, visitors: I64, item: ColumnProfile
-    ) -> str | None:
+    ) -> ExcludedColumn | None:
         del visitors
+        name = column.name
         model = self._sections["model"]
-        values = column.values[:200]
-        if column.name in {*FEED_COLUMNS, *map(model.get, ("user", "guest", "event"))}:
-            return "a feed reserves this name; rename the column to use it"
-        if len(formats := date_formats(column)) > 1 and self._options.time_format not in formats:
-            return describe_ambiguity(*formats)
-        kind = infer_attribute(column, None).entry["kind"] if values else None
-        useless = uselessness_reason(column, is_complete=self._sample.is_complete)
-        # Distinct prices and dates are no row IDs, even if the file is sorted by them.
-        is_counter = not column.words or column.words[-1] in ID_ENDINGS | {"index", "row"}
-        if useless and not (
-            useless == "it is a row ID" and kind != "categorical" and not is_counter
-        ):
-            return useless
-        described = len(np.unique(item.codes[column.present]))
-        if len(values) == 1 and described == len(item.values):
-            return "it is constant"
-        if (
-            column.name_has_any_word(_PAGE_WORDS)
-            or re.fullmatch(self._export.settings, column.name)
-            or sum(bool(_LINK.match(v[:300])) for v in values) > len(values) / 2
-        ):
-            return "it is a link, an address or a setting of the site"
-        if sum(bool(_OBJECTS.match(value)) for value in values) > len(values) / 2:
-            return "it holds objects"
-        is_unique = len(column.values) > 0.9 * max(described, column.present.sum())
+        if name in {*FEED_COLUMNS, *map(model.get, ("user", "guest", "event"))}:
+            reason = "a feed reserves this name; rename the column to use it"
+            return ExcludedColumn(name, Exclusion.RESERVED_NAME, reason)
+        formats = date_formats(column)
+        if len(formats) > 1 and self._options.time_format not in formats:
+            return ExcludedColumn(name, Exclusion.TIME, describe_ambiguity(*formats))
+
+        kind = infer_attribute(column, None).entry["kind"] if column.values else None
+        useless = exclude_if_useless(column, is_complete=self._sample.is_complete)
+        if useless is not None:
+            # Distinct prices and dates are no row IDs, even if the file is sorted by them.
+            has_counter_name = not column.words or column.words[-1] in ID_ENDINGS | {"index", "row"}
+            may_be_row_id = kind == "categorical" or has_counter_name
+            if useless.kind is not Exclusion.ROW_ID or may_be_row_id:
+                return useless
+
+        described_items = len(np.unique(item.codes[column.present]))
+        if len(column.values) == 1 and described_items == len(item.values):
+            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is constant")
+        if self._describes_site(column):
+            reason = "it is a link, an address or a setting of the site"
+            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, reason)
+        if _most_match(_OBJECTS, column.values[:200]):
+            return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
+
+        is_unique = len(column.values) > 0.9 * max(described_items, column.present.sum())
         if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
-            return "it only names the item"
+            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None
 
-
-def _id_rank(column: ColumnProfile) -> int:
-    """Return how well a column identifies an item, from 1 for the best, or 0 if it does not."""
-    if column.words == _HANDLE:
-        return 1
-    if not column.words:
-        return 0
-    certain, likely = (best_column_by_name([column], [words]) for words in ROLES["item"])
-    last = column.english_words[-1]
-    is_distinct = _is_distinct(column)
-    is_id = last in ID_ENDINGS | {"slug", "ref", "reference", "tconst"}
-    is_id |= last.endswith("id") and not last.endswith(("valid", "paid"))
-    is_short = max(map(len, column.values[:200])) < 300
-    conditions = [
-        certain
-        and is_id
-        and last not in ("sku", "isbn", "asin")
-        and (is_distinct or _is_grouped(column)),
-        is_distinct and (column.words == ("id",) or (certain and is_id)),
-        is_distinct and is_id,
-        certain and is_id,
-        is_distinct and is_short and certain and last not in ("description", "content"),
-        column.words == ("id",),
-        len(column.values) > 0.8 * len(column.codes)
-        and (likely or last == "name")
-        and last != "url",
-        is_distinct and last in ("url", "link") and not column.name_has_any_word(_PAGE_WORDS),
-    ]
-    if last == "stock" or not any(conditions):
-        return 0
-    # A column with gaps would lose items.
-    penalty = len(conditions) if column.present.mean() < 0.9 else 0
-    return 2 + [*map(bool, conditions)].index(True) + penalty
+    def _describes_site(self, column: ColumnProfile) -> bool:
+        if column.name_has_any_word(PAGE_WORDS) or re.fullmatch(self._export.settings, column.name):
+            return True
+        return _most_match(_LINK, [value[:300] for value in column.values[:200]])
 
 
-def _is_distinct(column: ColumnProfile) -> bool:
-    return bool(len(column.values) >= _DISTINCT * column.present.sum())
+def _most_match(pattern: re.Pattern[str], values: Sequence[str]) -> bool:
+    return sum(bool(pattern.match(value)) for value in values) > len(values) / 2
 
 
-def _is_grouped(column: ColumnProfile) -> bool:
-    """Return whether equal values are mostly adjacent."""
-    return bool(np.count_nonzero(np.diff(column.codes[column.present])) < 1.1 * len(column.values))
+def _has_draft_values(column: ColumnProfile) -> bool:
+    return column.numbers is None and not set(DRAFT_VALUES).isdisjoint(column.values)
 
 
-def _varies(column: ColumnProfile, item: ColumnProfile) -> bool:
-    """Return whether a column differs between the rows of more than a few items."""
-    rows = column.present & item.present
-    pairs = np.unique(item.codes[rows] * len(column.values) + column.codes[rows])
-    return _DISTINCT * len(pairs) > len(np.unique(item.codes[rows]))
+def _is_outcome(column: ColumnProfile, *, must_be_binary: bool) -> bool:
+    """Return whether both the name and the values of a column suggest a label."""
+    if has_labeled_items(column) or (has_outcome_name(column, ACTIONS) and column.is_list):
+        return True
+    if has_outcome_name(column, _TARGETS) and column.numbers is not None:
+        return True
+
+    if not has_outcome_name(column, LABELS | ACTIONS):
+        return False
+    if must_be_binary or column.numbers is None:
+        return len(column.values) == 2
+    return len(column.values) > 1

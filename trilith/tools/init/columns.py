@@ -31,13 +31,16 @@ if TYPE_CHECKING:
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
 _OBJECT = re.compile(r"""\{\s*("[^"]*"|'[^']*'|\d+(?=: ))\s*:""")
-_PAIR, _CLOCK = re.compile(WEIGHTED_ID), re.compile(r"(.*[ T])?[012]?\d:[0-5]\d($|[-:])")
+_PAIR = re.compile(WEIGHTED_ID)
+_CLOCK = re.compile(r"(.*[ T])?[012]?\d:[0-5]\d($|[-:])")
 _LISTS_SAMPLED = 3_000
 _MISSING = frozenset(USUAL)
 # Strings that mean a missing value among numbers, in addition to the defaults.
 _BLANKS = frozenset(
     {"?", "-", "--", ".", "unknown", "missing", "none", "na", "n.a.", "nil", "undefined"}
 )
+# A numeric column may have this share of other values, in addition to its missing ones.
+_STRAY_SHARE = 0.02
 
 
 def name_words(name: str) -> tuple[str, ...]:
@@ -76,6 +79,8 @@ _COMPOUND = re.compile(f"(?i)({'|'.join(_ENGLISH)})(nummer|nr|id|name|naam)")
 class ColumnProfile:
     """One sampled column.
 
+    values: The distinct values that are not missing, as strings. counts: How often each of them occurs.
+    present: For each record, whether it has a value.
     codes: For each record, the index of its value in `values`, or -1 if the value is missing.
     words: The words of the column's name, in lower case.
     """
@@ -87,11 +92,14 @@ class ColumnProfile:
         self.is_typed_list = is_list(self.column.type)
         self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
         self.is_typed_number = pt.is_integer(self.column.type) or pt.is_floating(self.column.type)
+
         encoded = _to_strings(self.column).dictionary_encode()
         distinct: list[str] = encoded.dictionary.to_numpy(zero_copy_only=False).tolist()
         is_value = np.ones(len(distinct), np.bool_)
         if not self.is_typed_number:
             is_value[:] = [value not in _MISSING and bool(value.strip()) for value in distinct]
+
+        # Renumber the codes without the missing values. A null has the index -1, which reads the appended -1.
         renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
         self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
         self.values = list(compress(distinct, is_value.tolist()))
@@ -119,8 +127,8 @@ class ColumnProfile:
 
     def has_name_in(self, words: frozenset[str]) -> bool:
         """Return whether the name is one of `words`, alone or with a suffix as in user_id."""
-        own = [word for word in self.words if word not in ("id", "ids", "name", "key", "idx")]
-        return bool(own) and own[-1] in words and (len(own) == 1 or self.words[-1] == "id")
+        stem = [word for word in self.words if word not in ("id", "ids", "name", "key", "idx")]
+        return bool(stem) and stem[-1] in words and (len(stem) == 1 or self.words[-1] == "id")
 
     @property
     def is_id(self) -> bool:
@@ -141,17 +149,24 @@ class ColumnProfile:
         """The values as numbers, with NaN for the missing ones, or None if the column is not numeric."""
         if not self.values or self.is_typed_list or pt.is_temporal(self.column.type):
             return None
+
+        # Rule out a column of strings quickly, by its first values.
         head = parse_numbers(pa.array(self.values[:200], pa.string())).values
         if np.isnan(head).mean() > 0.7:
             return None
+
         parsed = parse_numbers(pa.array(self.values, pa.string())).values
         blanks = {*self.missing_markers, "NA"}
         unparsed = np.flatnonzero(~np.isfinite(parsed))
-        invalid = sum(self.counts[at] for at in unparsed if self.values[at] not in blanks)
-        if invalid > 0.02 * self.counts.sum() or not np.isfinite(parsed).any():
+        invalid = sum(self.counts[code] for code in unparsed if self.values[code] not in blanks)
+        if invalid > _STRAY_SHARE * self.counts.sum() or not np.isfinite(parsed).any():
             return None
-        found: F64 = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)[self.codes]
-        return found
+
+        # The code -1 reads the appended NaN.
+        by_record: F64 = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)[
+            self.codes
+        ]
+        return by_record
 
     @cached_property
     def number_format(self) -> str | None:
@@ -180,7 +195,7 @@ class ColumnProfile:
     @cached_property
     def has_weighted_ids(self) -> bool:
         """Whether the lists or maps have entries such as "sports:0.7", unlike "10:30" or "brand:17"."""
-        pairs = [found.groups() for found in map(_PAIR.match, self.entries) if found]
+        pairs = [match.groups() for match in map(_PAIR.match, self.entries) if match]
         if len(pairs) < len(self.entries) or all(map(_CLOCK.match, self.entries)):
             return False
         return are_weights(pairs, self, is_likely=self.has_objects)
@@ -193,21 +208,31 @@ class ColumnProfile:
     def has_ragged_floats(self) -> bool:
         """Whether the column has float lists of several lengths, which are neither vectors nor IDs."""
         is_float = self.is_typed_list and pt.is_floating(self.column.type.value_type)
-        values = {value for row in self.lists for value in row} if is_float else set()
-        return (len(values) == 1 or "." in "".join(values)) and len({0, *map(len, self.lists)}) > 3
+        if not is_float:
+            return False
+        values = {value for row in self.lists for value in row}
+        may_be_weights = len(values) == 1 or any("." in value for value in values)
+        lengths = {len(row) for row in self.lists if row}
+        return may_be_weights and len(lengths) > 2
 
     @cached_property
     def padding(self) -> str | None:
         """The value that fills the lists to one length. It repeats at one end, and never occurs inside."""
-        rows = [*filter(None, self.lists[:500])]
-        value = mode(chain(*rows, [""]))
-        if len({*map(len, rows)}) != 1 or all(row.count(value) < 2 for row in rows):
+        rows = [row for row in self.lists[:500] if row]
+        if len({len(row) for row in rows}) != 1:
             return None
-        steps = np.diff((np.array(rows) == value).astype(np.int8))
-        return value if steps.min() >= 0 or steps.max() <= 0 else None
+        most_common = mode(chain(*rows))
+        if all(row.count(most_common) < 2 for row in rows):
+            return None
+
+        # Along a row, a step is 1 where a run of the value begins, and -1 where it ends.
+        steps = np.diff((np.array(rows) == most_common).astype(np.int8))
+        is_at_one_end = steps.min() >= 0 or steps.max() <= 0
+        return most_common if is_at_one_end else None
 
     @cached_property
     def entries(self) -> list[str]:
+        """The entries of the first lists, without padding."""
         return [entry for entry in chain(*self.lists[:500]) if entry != self.padding]
 
     @cached_property
@@ -216,22 +241,24 @@ class ColumnProfile:
         head = self.column.slice(0, _LISTS_SAMPLED)
         head = expand_maps(head) if self.has_objects else head
         parts = None if is_list(head.type) else split_values(as_strings(head)[0], self.separator)
-        found = as_lists(head) if parts is None else parts.lists
-        flat: list[Any] = as_strings(found.values)[0].to_numpy(zero_copy_only=False).tolist()
-        edges = found.offsets.tolist()
-        return [[*filter(None, flat[a:b])] for a, b in pairwise(edges)]
+        lists = as_lists(head) if parts is None else parts.lists
+        flat: list[Any] = as_strings(lists.values)[0].to_numpy(zero_copy_only=False).tolist()
+        offsets = lists.offsets.tolist()
+        return [[*filter(None, flat[begin:end])] for begin, end in pairwise(offsets)]
 
 
 def are_weights(pairs: Sequence[Sequence[str]], column: ColumnProfile, *, is_likely: bool) -> bool:
     """Return whether the numbers that are paired with a column's IDs are scores or counts, not IDs or times."""
     numbers = parse_numbers(pa.array([number for _, number in pairs], pa.string())).values
     ids = len({name for name, _ in pairs})
+
     # A count varies for one ID, unlike its category, and is mostly small, unlike a code.
     varies = len({*pairs}) - ids > 0.2 * min(ids, len(pairs) - ids)
     are_counts = is_likely or (varies and np.median(numbers) <= max(12, numbers.max() / 4))
     are_fields = ids <= max(map(len, column.lists))  # as in os:1|site:3
     are_scores = any("." in number for _, number in pairs)
-    return bool((np.abs(numbers) < 1e9).all() and (are_scores or (are_counts and not are_fields)))
+    are_below_timestamps = (np.abs(numbers) < 1e9).all()
+    return bool(are_below_timestamps and (are_scores or (are_counts and not are_fields)))
 
 
 def _to_strings(column: Column) -> Any:
@@ -283,9 +310,14 @@ def effect_size(groups: I64, target: F64) -> tuple[float, float]:
     counts = np.bincount(codes)
     n = len(target)
     k = len(counts)
-    total = float(target.var()) if len(target) else 0.0
-    if k < 2 or n <= k or total == 0:
+    variance = float(target.var()) if len(target) else 0.0
+    if k < 2 or n <= k or variance == 0:
         return 0.0, 0.0
-    within = float(((target - (np.bincount(codes, target) / counts)[codes]) ** 2).sum())
-    between = n - within / total
-    return 1 - within / (n - k) / (total * n / (n - 1)), (between - k + 1) / np.sqrt(2 * (k - 1))
+
+    means = np.bincount(codes, target) / counts
+    within_squares = float(((target - means[codes]) ** 2).sum())
+    adjusted_r2 = 1 - within_squares / (n - k) / (variance * n / (n - 1))
+
+    # Without an effect, this statistic has the mean k - 1 and the variance 2 (k - 1).
+    chi_squared = n - within_squares / variance
+    return adjusted_r2, (chi_squared - k + 1) / np.sqrt(2 * (k - 1))

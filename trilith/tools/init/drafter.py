@@ -7,6 +7,7 @@ from functools import cached_property
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.errors import InitError
@@ -25,11 +26,17 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.tools.init.event_time import TimeColumn
+    from trilith.tools.init.exclusions import ExcludedColumn
     from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
 RECOMMENDER = "recommender"
+# A note reports a problem if it affects more than this share of the records.
+NOTABLE_SHARE = 0.01
+# A log that is longer than this gets metric windows of days, and a longer window if it would have too many.
+_SHORT_LOG_US = 14 * DAY_US
+_MOST_WINDOWS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,18 +86,13 @@ class Options:
         return is_implied or any(option is not None for option in given)
 
     @property
+    def may_be_feed(self) -> bool:
+        return self.online and not self.wants_label
+
+    @property
     def wants_label(self) -> bool:
         given = self.label, self.positive_if, self.loss
         return self.model not in (None, RECOMMENDER) or any(option is not None for option in given)
-
-
-@dataclass(frozen=True, slots=True)
-class ExcludedColumn:
-    """A column that is not a feature, and the reason."""
-
-    column: str
-    reason: str
-    is_leak: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,7 @@ class Draft:
     label: Label | None
     newest_us: int | None
     item: str | None
-    notes: Sequence[str]
+    notes: Sequence[Note]
     oldest_us: int | None = None
     is_catalog: bool = False
     data: str | None = None
@@ -129,10 +131,10 @@ class Drafter:
         self._sections: dict[str, Any] = {"source": dict(sample.source)}
         self._reasons: dict[str, str] = {}
         self._train: dict[str, Any] = {}
-        self._notes = list(sample.notes)
+        self._notes = [Note(NoteKind.FILE_FORMAT, text) for text in sample.notes]
         self._excluded: list[ExcludedColumn] = []
         self._times = {
-            name: found for name, column in sample.columns.items() if (found := parse_times(column))
+            name: times for name, column in sample.columns.items() if (times := parse_times(column))
         }
 
     def _build_draft(
@@ -158,66 +160,90 @@ class Drafter:
         )
 
     def _select_event_time(self) -> TimeColumn | None:
-        name = self._options.time
-        form = self._options.time_format
+        """Choose the event time, and add the settings that follow from it. Raises InitError."""
         # A closed loop needs even a constant date, which separates its history from the live events.
         is_complete = self._sample.is_complete and not self._options.online
         problems = {
-            key: time_problem(column, self._times.get(key), is_complete=is_complete)
-            for key, column in self._columns.items()
+            name: time_problem(column, self._times.get(name), is_complete=is_complete)
+            for name, column in self._columns.items()
         }
-        time = choose_event_time([times for key, times in self._times.items() if not problems[key]])
+        usable = [times for name, times in self._times.items() if not problems[name]]
+        time = self._apply_time_options(choose_event_time(usable))
+        if time is not None:
+            self._add_event_time(time)
+            return time
+
+        self._reasons["event_time"] = "none; sorted or grouped records are shuffled"
+        if self._options.time is None:
+            for name, problem in problems.items():
+                if problem and len(self._columns[name].values) > 1:
+                    text = f"{name} is not the event time, because {problem}; fix that, or give --time {quote(name)}"
+                    self._notes.append(Note(NoteKind.GUESS, text, name))
+        return None
+
+    def _apply_time_options(self, guess: TimeColumn | None) -> TimeColumn | None:
+        """Return the event time that --time and --time-format select, or else the guess."""
+        name = self._options.time
+        time_format = self._options.time_format
+        if name is None and time_format is None:
+            return guess
         if name == "none" and name not in self._columns:
-            time = None
-        elif name is not None or form is not None:
-            if name is None and time is None:
-                raise InitError("--time-format needs a time column; give --time")
-            column = find_column(
-                self._columns, name or (time.column.name if time else ""), "--time"
-            )
-            time = parse_times(column, is_certain=True, given=form)
-            if time is None:
-                raise InitError(
-                    f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
-                    "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
-                )
-        if time is None:
-            self._reasons["event_time"] = "none; sorted or grouped records are shuffled"
-            self._notes += [
-                f"{key} is not the event time, because {problem}; fix that, or give --time {quote(key)}"
-                for key, problem in problems.items()
-                if problem and name is None and len(self._columns[key].values) > 1
-            ]
             return None
+        if not name and guess is not None:
+            name = guess.column.name
+        if name is None:
+            raise InitError("--time-format needs a time column; give --time")
+
+        column = find_column(self._columns, name, "--time")
+        time = parse_times(column, is_certain=True, given=time_format)
+        if time is None:
+            raise InitError(
+                f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
+                "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
+            )
+        return time
+
+    def _add_event_time(self, time: TimeColumn) -> None:
         if time.rival is not None:
             raise InitError(f"{time.column.name}: {describe_ambiguity(time.format, time.rival)}")
         self._sections["event_time"] = time.section
-        days_seen = time.valid_times_us.astype("M8[us]").astype("M8[D]")
-        reason = f"from {days_seen.min()} to {days_seen.max()}"
-        if not time.has_calendar_dates:
+
+        if time.has_calendar_dates:
+            dates = time.valid_times_us.astype("M8[us]").astype("M8[D]")
+            reason = f"from {dates.min()} to {dates.max()}"
+        else:
             reason = "not dates, so read as time since the start"
         if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):
             self._sections["source"]["order_by"] = time.column.name
             reason += "; unsorted, so order_by sorts it in memory"
         self._reasons["event_time"] = reason
-        if time.span_us > 14 * DAY_US:
-            days = next((days for days in (1, 7) if time.span_us < 200 * days * DAY_US), 30)
-            self._train["metrics"] = {"window": f"{days}d"}
+
+        if time.span_us > _SHORT_LOG_US:
+            fitting = [days for days in (1, 7) if time.span_us < _MOST_WINDOWS * days * DAY_US]
+            self._train["metrics"] = {"window": f"{min(fitting, default=30)}d"}
         self._set_max_unusable(1 - len(time.valid_times_us) / len(time.us), "event time")
-        return time
 
     def _set_missing(self, markers: set[str]) -> None:
         """List the markers of missing values, along with the default ones, which the list replaces."""
         if not markers:
             return
-        if any(own.numbers is not None and "NA" in own.values for own in self._columns.values()):
+        if any(
+            column.numbers is not None and "NA" in column.values
+            for column in self._columns.values()
+        ):
             markers = markers | {"NA"}
         self._sections["missing"] = [*sorted(markers), *USUAL]
         self._reasons["missing"] = f"features ignore {', '.join(sorted(markers))}"
 
     def _set_max_unusable(self, share: float, what: str) -> None:
-        if share > 0.01:
-            self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
+        """Let training skip invalid records if a notable share of them lacks `what`."""
+        if share > NOTABLE_SHARE:
+            self._notes.append(
+                Note(
+                    NoteKind.SKIPPED_RECORDS,
+                    f"{share:.0%} of records have no valid {what}, and will be skipped",
+                )
+            )
             self._train["max_unusable"] = None
 
     def _find_column(self, name: str, option: str) -> str:

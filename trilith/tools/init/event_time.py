@@ -38,6 +38,11 @@ _OTHER_TIMES = word_set(
     "resolved closed"
 )
 _DATE_START = re.compile(r"\s*(\d\d?[-/. ]|[A-Za-z]{3,9} \d)")
+_MOST_INVALID_SHARE = 0.1
+# A spreadsheet stores a date as days since 1900. These are the years 1987 and 2050, and a span of 19 years.
+_FIRST_EXCEL_DAY = 32_000
+_LAST_EXCEL_DAY = 55_000
+_MOST_EXCEL_DAYS = 7_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,19 +94,22 @@ def parse_times(
     """
     if not column.values or column.is_typed_list:
         return None
+
     formats = [given] if given else _candidate_formats(column, is_certain=is_certain)
     values = take_rows(column.column, np.flatnonzero(column.present))
     are_numbers = column.numbers is not None
     if not (are_numbers or is_certain or column.name_has_any_word(_STAMPS)):
         # Any number parses as a time, so codes and versions that are mostly numbers must give plausible dates.
         are_numbers = bool(np.isfinite(parse_numbers(values[:1_000]).values).mean() > 0.5)
+
     best = guess_formats(values, formats, are_numbers=are_numbers and not given)
     if not best and "s" in formats:  # seconds since the log began need not be plausible dates
         best = guess_formats(values, ["s"], are_numbers=False)
     if not best:
         return None
+
     times = read_times(column.column, EventTimeSpec("time", best[0]))
-    return TimeColumn(column, best[0], times, *best[1:2])
+    return TimeColumn(column, best[0], times, rival=best[1] if len(best) > 1 else None)
 
 
 def time_problem(
@@ -109,11 +117,13 @@ def time_problem(
 ) -> str | None:
     """Return why a column cannot be the event time, although its name or its values suggest times."""
     if times is None:
-        is_named = column.values and {*column.words[-1:]} & {*_STAMPS, "date"}
-        return (
-            f"{column.values[0]} is not a date with a year in a known format" if is_named else None
-        )
-    if (invalid := np.mean(times.us < 0)) > 0.1:
+        has_time_name = (_STAMPS | {"date"}).intersection(column.words[-1:])
+        if has_time_name and column.values:
+            return f"{column.values[0]} is not a date with a year in a known format"
+        return None
+
+    invalid = np.mean(times.us < 0)
+    if invalid > _MOST_INVALID_SHARE:
         return f"{invalid:.0%} of its times are missing or invalid"
     if is_complete and not times.span_us:
         return "it is constant"
@@ -124,15 +134,17 @@ def time_problem(
 def choose_event_time(usable: Sequence[TimeColumn]) -> TimeColumn | None:
     """Return the column that most likely holds the time of the records' events, if there is any."""
     most = max((len(candidate.column.values) for candidate in usable), default=0)
+
+    # The criteria are in order of importance.
     return max(
         usable,
         key=lambda candidate: (
             not candidate.column.name_has_any_word(_OTHER_TIMES),
             candidate.has_calendar_dates,
-            len(candidate.column.values) > 0.01 * most,
+            len(candidate.column.values) > 0.01 * most,  # not far coarser than the finest time
             candidate.column.name_has_any_word(_EVENTS),
             candidate.is_ordered,
-            len(candidate.column.values) > 0.8 * most,
+            len(candidate.column.values) > 0.8 * most,  # about as fine
             # A label becomes known after its event.
             -np.median(candidate.valid_times_us),
         ),
@@ -146,35 +158,58 @@ def describe_ambiguity(first: str, other: str) -> str:
 
 def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool:
     """Return whether any file is out of time order. Large files may be slightly out of order."""
-    late = 0
+    tolerance_us = 0 if is_complete else HOUR_US
+    tolerated_records = 0 if is_complete else 0.01 * len(file_of)
+
+    late_records = 0
     for file in np.unique(file_of):
-        own = times.us[(file_of == file) & (times.us >= 0)]
-        late += int((np.maximum.accumulate(own) - own > (0 if is_complete else HOUR_US)).sum())
-    return late > (0 if is_complete else 0.01 * len(file_of))
+        times_us = times.us[(file_of == file) & (times.us >= 0)]
+        lateness_us = np.maximum.accumulate(times_us) - times_us
+        late_records += int((lateness_us > tolerance_us).sum())
+    return late_records > tolerated_records
 
 
 def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
+    """Return the units and patterns that are worth trying on a column, the preferred one first."""
     numbers = column.numbers
     if numbers is None:
         has_dates = any(map(_DATE_START.match, column.values[:20]))
         return ["auto", *DATE_PATTERNS] if has_dates else ["auto"]
-    is_named = is_certain or (column.name_has_any_word(_TIMES) and not column.is_id)
-    is_stamp = is_certain or (column.name_has_any_word(_STAMPS) and not column.is_id)
-    steps = np.diff(numbers[~np.isnan(numbers)])
-    is_rising = len(steps) > 0 and (steps >= 0).mean() > 0.99
-    low, high = np.nanquantile(numbers, [0.01, 0.99])
-    is_narrow = low > 1e8 and high < 1.5 * low and (is_rising or len(column.values) > 20)
-    # Unsorted numbers of nine digits are more often account numbers than times before 2001.
-    if high < 1e9 and not is_rising and re.search(r"[^\W\d_]{2}", column.name):
-        is_narrow = False
-    if not is_named and (column.is_id or not is_narrow):
+    if column.is_id and not is_certain:
         return []
+
+    steps = np.diff(numbers[~np.isnan(numbers)])
+    is_rising = len(steps) > 0 and bool((steps >= 0).mean() > 0.99)
+    low, high = np.nanquantile(numbers, [0.01, 0.99])
+    is_named = is_certain or column.name_has_any_word(_TIMES)
+    if not is_named and not _looks_like_unix_time(column, low, high, is_rising=is_rising):
+        return []
+
     formats = ["auto", *DIGIT_PATTERNS.get(len(column.values[0]), ())]
+    is_stamp = is_certain or column.name_has_any_word(_STAMPS)
     # Other names, such as response_time, may be those of durations.
-    is_date = is_stamp or column.name_has_any_word(word_set("date at")) or is_rising
-    is_date |= {*column.words} <= _TIMES | _EVENTS
-    if is_date and 32_000 < low <= high < min(55_000, low + 7_000):
+    has_date_name = (
+        column.name_has_any_word(word_set("date at")) or set(column.words) <= _TIMES | _EVENTS
+    )
+    are_excel_days = _FIRST_EXCEL_DAY < low <= high < min(_LAST_EXCEL_DAY, low + _MOST_EXCEL_DAYS)
+    if are_excel_days and (is_stamp or has_date_name or is_rising):
         formats.append("excel")
     if is_stamp or (column.words == ("time",) and is_rising):
         formats.append("s")
     return formats
+
+
+def _looks_like_unix_time(
+    column: ColumnProfile, low: float, high: float, *, is_rising: bool
+) -> bool:
+    """Return whether numbers from `low` to `high` are large and close together, as times since 1970 are."""
+    if not (low > 1e8 and high < 1.5 * low):
+        return False
+    if is_rising:
+        return True
+
+    # Unsorted numbers of nine digits are more often account numbers than times before 2001.
+    has_real_name = re.search(r"[^\W\d_]{2}", column.name)  # unlike c3
+    if high < 1e9 and has_real_name:
+        return False
+    return len(column.values) > 20

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ingest.joiner.spec import POSITION
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.recipe.defaults import BY_EXAMPLE
 from trilith.tools.init.features import Feature
 
@@ -28,10 +29,12 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
     sections = dict(draft.sections)
     reasons = dict(draft.reasons)
     notes = list(draft.notes)
+
     serve = sections["serve"] = dict(sections["serve"])
     serve["impressions"] = serve["impressions"] | {"top": places}
     reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
     features = _add_position_feature(draft, notes)
+
     item = next((feature for feature in features if feature.column == draft.item), None)
     is_binary = draft.label.is_binary
     is_plain = all(f.entry["kind"] != "sequence" and "weights" not in f.entry for f in features)
@@ -43,7 +46,8 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
             if feature is not item and _is_item_feature(feature, draft)
         ]
         sections["bandit"] = {"item": item.entry["name"]}
-        sections["bandit"] |= {"attributes": attributes} if attributes else {}
+        if attributes:
+            sections["bandit"]["attributes"] = attributes
         sections["model"] = {"kind": "logistic"}
         reasons["model"] = "the bandit adds crosses of the context and the item"
         reasons["bandit"] = "explore, and learn the best items for each context"
@@ -53,7 +57,12 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
         serve["uncertainty"] = True
         reasons["serve.uncertainty"] = "requests with `places` explore"
     else:
-        notes.append("this model has no uncertainty estimates, so explore with epsilon_greedy")
+        notes.append(
+            Note(
+                NoteKind.LIMITATION,
+                "this model has no uncertainty estimates, so explore with epsilon_greedy",
+            )
+        )
     return replace(draft, sections=sections, reasons=reasons, features=features, notes=notes)
 
 
@@ -70,15 +79,29 @@ def request_body(draft: Draft) -> dict[str, Any]:
     return body if explores else body | {"explore": {"epsilon_greedy": {"epsilon": 0.05}}}
 
 
-def _add_position_feature(draft: Draft, notes: list[str]) -> list[Feature]:
+def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
     """Return the features with the position that the server logs."""
     has_history = "stages" in draft.sections
-    for feature in (feature for feature in draft.features if feature.column == POSITION):
+    positions = [feature for feature in draft.features if feature.column == POSITION]
+    for feature in positions:
         if draft.sample.columns[POSITION].numbers is None:
-            notes.append(f"{POSITION} holds no ranks; rename it to correct for position bias")
+            notes.append(
+                Note(
+                    NoteKind.LIMITATION,
+                    f"{POSITION} holds no ranks; rename it to correct for position bias",
+                    POSITION,
+                )
+            )
             return list(draft.features)
         if has_history and feature.entry.get("in_requests"):
-            notes.append(f"the server counts {POSITION} from 0; make the data do so too")
+            notes.append(
+                Note(
+                    NoteKind.LIMITATION,
+                    f"the server counts {POSITION} from 0; make the data do so too",
+                    POSITION,
+                )
+            )
+
     # A position column with another name exists only in the history.
     kept = (
         feature for feature in draft.features if has_history or "in_requests" not in feature.entry
@@ -104,10 +127,11 @@ def is_item_attribute(column: ColumnProfile, item: ColumnProfile) -> bool:
     items = item.codes
     if column.is_typed_list:
         values = np.unique([str(values) for values in column.lists], return_inverse=True)[1]
-    _, firsts, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)
-    # The number of repeats that would differ from their item's first record by chance.
-    expected = (len(values) - len(firsts)) * (
-        1 - np.sum((np.bincount(values + 1) / len(values)) ** 2)
-    )
-    differing = np.count_nonzero(values != values[firsts][groups])
+    _, first_rows, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)
+
+    # Two random records differ with the probability 1 - Σ share². So this many of the later records
+    # would differ from their item's first record by chance.
+    shares = np.bincount(values + 1) / len(values)  # the code of a missing value is -1
+    expected = (len(values) - len(first_rows)) * (1 - np.sum(shares**2))
+    differing = np.count_nonzero(values != values[first_rows][groups])
     return bool(expected >= _FEWEST_REPEATS and differing < _WITHIN_ITEMS * expected)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow.types as pt
@@ -13,6 +13,7 @@ from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
+from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
 from trilith.tools.init.integers import EXACT, supported_kinds
 
 if TYPE_CHECKING:
@@ -30,21 +31,41 @@ MEASURES = word_set(
     "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена age count minutes duration weight"
 )
 _FEW = 24
+# A column with fewer values than this may be distinct by chance.
+_FEWEST_ROW_IDS = 10
+_LONGEST_NAME = 100
+# A time feature needs an effect that is clearly beyond chance, and large enough to matter.
+_LEAST_Z_SCORE = 5
+_LEAST_EXPLAINED = 0.003
 _HUGE = 2**46  # a numeric input is clipped near this size
 # Ends the reason for a kind that the data does not decide.
-UNSURE = "; a guess, which --kind overrides"
+_GUESS_SUFFIX = "; a guess, which --kind overrides"
 
 
 @dataclass(frozen=True, slots=True)
 class Feature:
-    """An entry of the job's `features`, and the reason for its kind."""
+    """An entry of the job's `features`, and the reason for its kind.
+
+    is_guess: Whether the data leaves the kind in doubt.
+    """
 
     entry: dict[str, Any]
     reason: str
+    is_guess: bool = False
+
+    @classmethod
+    def guessed(cls, entry: dict[str, Any], reason: str) -> Feature:
+        return cls(entry, reason + _GUESS_SUFFIX, is_guess=True)
 
     @property
     def column(self) -> str:
         return str(self.entry.get("column", self.entry["name"]))
+
+
+class _KindChoice(NamedTuple):
+    kind: str
+    reason: str
+    is_guess: bool = False
 
 
 def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
@@ -53,13 +74,13 @@ def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     if is_list(kind):
         sizes = np.diff(as_lists(to_simplest_type(column)).offsets)
         size = int(sizes.max(initial=1))
-        if pt.is_floating(kind.value_type) and (sizes == size).sum() >= 0.9 * (sizes > 0).sum():
+        have_one_size = (sizes == size).sum() >= 0.9 * (sizes > 0).sum()
+        if pt.is_floating(kind.value_type) and have_one_size:
             return {"kind": "vector", "size": size}, True
         return {"kind": "multi_valued"}, True
     if pt.is_floating(kind) or pt.is_decimal(kind):
-        return {"kind": "numeric"}, bool(
-            np.nan_to_num(np.modf(parse_numbers(column).values)[0]).any()
-        )
+        fractions, _ = np.modf(parse_numbers(column).values)
+        return {"kind": "numeric"}, bool(np.nan_to_num(fractions).any())
     return {"kind": "categorical"}, pt.is_dictionary(kind)
 
 
@@ -72,34 +93,49 @@ def exclusion_reason_by_name(name: str) -> str | None:
     return None
 
 
-def uselessness_reason(column: ColumnProfile, *, is_complete: bool) -> str | None:
+def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedColumn | None:
     """Return why a column cannot help a model, or None if it may. `is_complete` describes the sample."""
+    name = column.name
     if column.is_nested or (column.has_objects and _is_prose(column)):
-        return "it holds objects"
+        return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
     if column.is_typed_list:
-        return None if any(column.lists) else "it has no plain values"
-    count = int(column.present.sum())
-    distinct = len(column.values)
-    if pt.is_binary(column.column.type) and 2 * count < len(column.column.drop_null()):
-        return "it holds bytes that are not text"
-    if not distinct:
-        return "it is empty"
-    if distinct == 1 and column.present.all():
-        return "it is constant"
-    if role := exclusion_reason_by_name(column.name):
-        return role
-    # IDs that recur in a large file may hardly repeat in a sample of it.
-    recurs = distinct < (0.95 if is_complete else 0.998) * count
-    if recurs or count < 10 or column.has_name_in(USER_WORDS | ITEM_WORDS):
-        return None
-    numbers = column.amounts
-    if numbers is None:
-        return None if column.is_list or _is_prose(column) else "it is a row ID"
-    numbers = numbers[~np.isnan(numbers)]
-    is_counter = abs(np.sign(np.diff(numbers)).mean()) > 0.9 or np.ptp(numbers) < 1.01 * count
-    if column.is_id or ((numbers % 1 == 0).all() and (is_counter or np.median(numbers) > 1e12)):
-        return "it is a row ID"
+        if any(column.lists):
+            return None
+        return ExcludedColumn(name, Exclusion.UNREADABLE, "it has no plain values")
+    is_binary = pt.is_binary(column.column.type)
+    if is_binary and 2 * column.present.sum() < len(column.column.drop_null()):
+        return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds bytes that are not text")
+
+    if not column.values:
+        return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is empty")
+    if len(column.values) == 1 and column.present.all():
+        return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is constant")
+    if reason := exclusion_reason_by_name(name):
+        return ExcludedColumn(name, Exclusion.UNINFORMATIVE, reason)
+    if _is_row_id(column, is_complete=is_complete):
+        return ExcludedColumn(name, Exclusion.ROW_ID, "it is a row ID")
     return None
+
+
+def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
+    """Return whether nearly every record has its own value, which is neither a quantity nor a text."""
+    count = int(column.present.sum())
+    # IDs that recur in a large file may hardly repeat in a sample of it.
+    distinct_share = 0.95 if is_complete else 0.998
+    recurs = len(column.values) < distinct_share * count
+    if recurs or count < _FEWEST_ROW_IDS or column.has_name_in(USER_WORDS | ITEM_WORDS):
+        return False
+    if column.amounts is None:
+        return not (column.is_list or _is_prose(column))
+    if column.is_id:
+        return True
+
+    numbers = column.amounts[~np.isnan(column.amounts)]
+    are_integers = (numbers % 1 == 0).all()
+    are_sorted = abs(np.sign(np.diff(numbers)).mean()) > 0.9
+    are_consecutive = np.ptp(numbers) < 1.01 * count
+    are_huge = np.median(numbers) > 1e12
+    return bool(are_integers and (are_sorted or are_consecutive or are_huge))
 
 
 def infer_features(
@@ -109,6 +145,7 @@ def infer_features(
     feature = infer_feature(column)
     if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
         return [feature]
+
     ids = Feature(infer_feature(column, "categorical").entry, f"{len(column.values):,} values")
     number = infer_feature(column, "numeric").entry
     kinds = supported_kinds(column.amounts, labels, may_recur=may_recur)
@@ -116,6 +153,7 @@ def infer_features(
         return [Feature(number, "integers that behave like quantities")]
     if kinds == ["categorical"] and not column.number_format:  # a unit shows a quantity
         return [ids]
+
     name = f"{ids.entry['name']}_number"
     while name in taken:
         name += "_"
@@ -125,32 +163,53 @@ def infer_features(
 
 def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     """Return one feature for a column. `kind` overrides the inferred kind."""
-    reason = "as given"
     if kind is None:
-        kind, reason = _evident_kind(column) or _guess_integer_kind(column)
+        choice = _evident_kind(column) or _guess_integer_kind(column)
+    else:
+        choice = _KindChoice(kind, "as given")
+    kind = choice.kind
+
     entry: dict[str, Any] = {"name": column.name, "kind": kind}
-    if re.search(r"[{}@]", column.name) or len(column.name) > 100:
-        entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
-    numbers = column.amounts
+    is_invalid_name = re.search(r"[{}@]", column.name) or len(column.name) > _LONGEST_NAME
+    if is_invalid_name:
+        entry["name"] = "_".join(column.words)[:_LONGEST_NAME] or "feature"
+        entry["column"] = column.name
+
     if kind in ("multi_valued", "sequence", "weights"):
-        if column.has_objects and not column.is_nested:
-            # A CSV file needs a separator even for maps, and it must not split their keys.
-            entry["separator"] = "\x1f" if "|" in "".join(column.values) else "|"
-        elif not (column.is_typed_list or column.is_nested):
-            # A CSV file needs a separator even for quoted values, which a comma could split.
-            entry["separator"] = column.separator or ("|" if column.is_list else " ")
-        is_certain = kind == "sequence" or column.has_objects or "." in "".join(column.entries)
-        if kind == "weights" or (is_certain and column.has_weighted_ids):
-            entry |= {"kind": kind.replace("weights", "multi_valued"), "weights": column.name}
+        entry |= _list_settings(column, kind)
     elif kind == "vector":
         entry["size"] = max(map(len, column.lists))
-    elif kind == "numeric" and numbers is not None:
-        entry |= {"number_format": column.number_format} if column.number_format else {}
-        entry |= {"transform": "signed_log1p"} if _is_skewed(numbers[~np.isnan(numbers)]) else {}
+    elif kind == "numeric" and column.amounts is not None:
+        if column.number_format:
+            entry["number_format"] = column.number_format
+        if _is_skewed(column.amounts[~np.isnan(column.amounts)]):
+            entry["transform"] = "signed_log1p"
     elif kind == "categorical" and column.numbers is not None and column.has_name_in(_POSITIONS):
         entry["in_requests"] = int(np.nanmin(column.numbers))
-        reason = "a position; requests score all candidates at the top"
-    return Feature(entry, reason)
+        return Feature(entry, "a position; requests score all candidates at the top")
+
+    if choice.is_guess:
+        return Feature.guessed(entry, choice.reason)
+    return Feature(entry, choice.reason)
+
+
+def _list_settings(column: ColumnProfile, kind: str) -> dict[str, str]:
+    """Return the separator and the weights of a list. The kind `weights` is a weighted `multi_valued`."""
+    settings = {}
+    if column.has_objects and not column.is_nested:
+        # A CSV file needs a separator even for maps, and it must not split their keys.
+        settings["separator"] = "\x1f" if "|" in "".join(column.values) else "|"
+    elif not (column.is_typed_list or column.is_nested):
+        # A CSV file needs a separator even for quoted values, which a comma could split.
+        default = "|" if column.is_list else " "
+        settings["separator"] = column.separator or default
+
+    may_have_weights = kind == "sequence" or column.has_objects or "." in "".join(column.entries)
+    if kind == "weights":
+        settings |= {"kind": "multi_valued", "weights": column.name}
+    elif may_have_weights and column.has_weighted_ids:
+        settings["weights"] = column.name
+    return settings
 
 
 def list_item_feature(name: str, column: ColumnProfile) -> Feature:
@@ -166,53 +225,65 @@ def time_of_week_features(times: TimeColumn, target: F64 | None) -> list[Feature
     if target is None or not times.has_calendar_dates:
         return []
     known = (times.us >= 0) & ~np.isnan(target)
-    found = []
+    features = []
     for kind, step_us, period in (("hour_of_day", HOUR_US, 24), ("day_of_week", DAY_US, 7)):
-        explained, z = effect_size(times.us[known] // step_us % period, target[known])
-        if times.span_us >= 2 * step_us * period and z > 5 and explained > 0.003:
-            found.append(Feature({"name": kind, "kind": kind}, "the label varies with it"))
-    return found
+        explained, z_score = effect_size(times.us[known] // step_us % period, target[known])
+        has_two_cycles = times.span_us >= 2 * step_us * period
+        if has_two_cycles and z_score > _LEAST_Z_SCORE and explained > _LEAST_EXPLAINED:
+            features.append(Feature({"name": kind, "kind": kind}, "the label varies with it"))
+    return features
 
 
-def _evident_kind(column: ColumnProfile) -> tuple[str, str] | None:
-    """Return a column's kind and the reason for it, or None for integers that may be IDs or quantities."""
-    distinct = f"{len(column.values):,} values"
-    typed, is_decided = kind_from_type(column.column)
+def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
+    """Return a column's kind, or None for integers that may be IDs or quantities."""
     if (column.is_list or column.has_objects) and column.has_weighted_ids:
-        return "weights", "IDs with weights"
+        return _KindChoice("weights", "IDs with weights")
+    if not column.is_list and column.amounts is not None:
+        return _evident_number_kind(column, column.amounts)
+
+    typed, _ = kind_from_type(column.column)
     if column.is_list:
         sizes = {len(row) for row in column.lists if row}
-        is_printed = len(sizes) == 1 and has_fractions(column) and column.is_stringified_list
-        if is_printed or typed["kind"] == "vector":
-            return "vector", "lists of numbers of one length"
-        return "multi_valued", "lists"
-    numbers = column.amounts
-    if numbers is None:
-        if column.values and _is_prose(column):
-            return "multi_valued", f"text, split into words (kind: text uses an encoder){UNSURE}"
-        return typed["kind"], distinct
-    is_padded = any(map(re.compile(r"0\d+").fullmatch, column.values[:1_000]))
-    if not is_decided and (column.is_id or is_padded):
-        return "categorical", f"IDs, {distinct}"
-    given = numbers[~np.isnan(numbers)]
-    if (given % 1 != 0).any() or pt.is_duration(column.column.type):
-        return "numeric", f"numbers from {given.min():g} to {given.max():g}"
-    if np.median(np.abs(np.unique(given))) > _HUGE:
-        return "categorical", f"hashed IDs, {distinct}"
+        is_printed_vector = len(sizes) == 1 and has_fractions(column) and column.is_stringified_list
+        if is_printed_vector or typed["kind"] == "vector":
+            return _KindChoice("vector", "lists of numbers of one length")
+        return _KindChoice("multi_valued", "lists")
+
+    if column.values and _is_prose(column):
+        reason = "text, split into words (kind: text uses an encoder)"
+        return _KindChoice("multi_valued", reason, is_guess=True)
+    return _KindChoice(typed["kind"], f"{len(column.values):,} values")
+
+
+def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | None:
+    distinct = f"{len(column.values):,} values"
+    typed, is_decided = kind_from_type(column.column)
+    has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:1_000]))
+    if not is_decided and (column.is_id or has_leading_zeros):
+        return _KindChoice("categorical", f"IDs, {distinct}")
+
+    present = numbers[~np.isnan(numbers)]
+    if (present % 1 != 0).any() or pt.is_duration(column.column.type):
+        return _KindChoice("numeric", f"numbers from {present.min():g} to {present.max():g}")
+    if np.median(np.abs(np.unique(present))) > _HUGE:
+        return _KindChoice("categorical", f"hashed IDs, {distinct}")
+
     # A numeric feature would reject a level such as "5+", and adds nothing to a flag.
-    words = len(np.unique(column.codes[column.present & np.isnan(numbers)]))
-    if len(column.values) <= (_FEW if words > len(column.missing_markers) else 2):
-        return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
+    non_numbers = len(np.unique(column.codes[column.present & np.isnan(numbers)]))
+    has_levels = non_numbers > len(column.missing_markers) and len(column.values) <= _FEW
+    is_flag = len(column.values) <= 2
+    if has_levels or is_flag:
+        return _KindChoice("categorical", distinct, is_guess=typed["kind"] == "numeric")
     return None
 
 
-def _guess_integer_kind(column: ColumnProfile) -> tuple[str, str]:
+def _guess_integer_kind(column: ColumnProfile) -> _KindChoice:
     if column.name_has_any_word(MEASURES):
-        return "numeric", "quantities"
+        return _KindChoice("numeric", "quantities")
     if len(column.values) > _FEW and np.nanmedian(np.abs(np.asarray(column.amounts))) < EXACT:
-        return "numeric", f"integers{UNSURE}"
-    doubt = UNSURE if pt.is_floating(column.column.type) else ""
-    return "categorical", f"{len(column.values):,} values{doubt}"
+        return _KindChoice("numeric", "integers", is_guess=True)
+    is_float = pt.is_floating(column.column.type)
+    return _KindChoice("categorical", f"{len(column.values):,} values", is_guess=is_float)
 
 
 def has_fractions(column: ColumnProfile) -> bool:
@@ -221,11 +292,14 @@ def has_fractions(column: ColumnProfile) -> bool:
 
 
 def _is_prose(column: ColumnProfile) -> bool:
+    """Return whether the values have several words, and repeat less than the names of categories do."""
     words = np.mean([len(value.split()) for value in column.values[:1_000]])
     return bool(words >= 3 and len(column.values) > 0.2 * column.present.sum())
 
 
 def _is_skewed(numbers: F64) -> bool:
+    """Return whether the numbers are huge, or have a tail of many interquartile ranges."""
     low, median, high = np.quantile(numbers, [0.25, 0.5, 0.75])
     largest = np.abs(numbers).max()
-    return bool(largest > 1e9 or (largest > 20 and numbers.max() - median > 8 * (high - low)))
+    has_long_tail = largest > 20 and numbers.max() - median > 8 * (high - low)
+    return bool(largest > 1e9 or has_long_tail)

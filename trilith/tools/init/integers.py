@@ -12,12 +12,16 @@ import numpy as np
 from trilith.tools.init.pairs import error_reduction, rank_labels
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, I64
 
 # A numeric input is a float32, which confuses larger integers.
 EXACT = 2**24
 # Progressive validation later scores these labels, so evidence must be this far above chance.
 _DEVIATIONS = 4
+# Pair counts distinguish the numbers below this even if they are a numeric feature.
+_SMALL = 512
+# The cap on one value's jump in frequency, so that a single spike, as at 0, does not decide.
+_LARGEST_JUMP = 30
 
 
 def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> list[str]:
@@ -29,19 +33,34 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
     has_trend, has_own_effects = (False, False) if labels is None else _effects(numbers, labels)
     if not has_trend and _are_hashes(values):
         return ["categorical"]
-    # Embeddings of rare values only add noise, and pair counts already tell numbers below 512 apart.
+
+    # Embeddings of rare values only add noise, and small numbers need them the least.
     largest = np.abs(values).max()
-    is_rare = counts.mean() < (20 if largest < 512 else 2) and largest < EXACT
+    needed_count = 20 if largest < _SMALL else 2
+    is_rare = counts.mean() < needed_count and largest < EXACT
     if may_recur or (labels is None and not is_rare):
         return ["categorical", "numeric"]
-    density = np.log(counts[1:] / np.diff(values))
-    if not (has_trend or is_rare or _z_score(density[1:], density[:-1]) > _DEVIATIONS):
+
+    if not (has_trend or is_rare or _has_smooth_density(values, counts)):
         return ["categorical"]
-    # The frequencies of codes jump between neighbors. By chance, these terms have a mean of about 1.
-    around = (counts[2:] + counts[:-2]) / 2
-    jumps = (counts[1:-1] - around) ** 2 / (counts[1:-1] + around / 2)
-    has_jumps = not has_trend and np.minimum(jumps, 30).sum() > 2 * len(jumps) + 30
-    return ["categorical", "numeric"] if has_own_effects or has_jumps else ["numeric"]
+    if has_own_effects or (not has_trend and _has_jumping_counts(counts)):
+        return ["categorical", "numeric"]
+    return ["numeric"]
+
+
+def _has_smooth_density(values: F64, counts: I64) -> bool:
+    """Return whether neighboring values have similar frequencies, as those of a quantity do."""
+    log_density = np.log(counts[1:] / np.diff(values))
+    return _z_score(log_density[1:], log_density[:-1]) > _DEVIATIONS
+
+
+def _has_jumping_counts(counts: I64) -> bool:
+    """Return whether frequencies differ between neighbors far more than by chance, as those of codes do."""
+    inner = counts[1:-1]
+    neighbor_mean = (counts[2:] + counts[:-2]) / 2
+    # The squared difference over its variance for Poisson counts. By chance, its mean is about 1.
+    jumps = (inner - neighbor_mean) ** 2 / (inner + neighbor_mean / 2)
+    return bool(np.minimum(jumps, _LARGEST_JUMP).sum() > 2 * len(jumps) + _LARGEST_JUMP)
 
 
 def _are_hashes(values: F64) -> bool:
@@ -49,8 +68,11 @@ def _are_hashes(values: F64) -> bool:
     sizes = np.sort(np.abs(values))
     count = len(sizes)
     largest = sizes[-1]
-    if largest < (EXACT if count < 20 else 50 * count) or not (sizes % 10).any():
+    are_far_apart = largest >= (EXACT if count < 20 else 50 * count)
+    are_round = not (sizes % 10).any()
+    if are_round or not are_far_apart:
         return False
+
     distance = np.abs(sizes / largest - np.arange(1, count + 1) / count).max()
     return bool(distance < 2 / np.sqrt(count))  # the Kolmogorov-Smirnov test
 
@@ -63,14 +85,20 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
         return False, False
     residuals = rank_labels(labels[known])
     residuals = residuals - residuals.mean()
+
     # Each value is one observation, so that a frequent ID cannot pass for a trend.
     scale = np.sqrt(counts)
     ranks = (counts.cumsum() - counts / 2) / len(codes) - 0.5
     effects = np.bincount(codes, residuals) / scale
-    trend = max(abs(_z_score(effects, ranks)), _z_score(effects[1:], effects[:-1]))
-    powers = np.vander(ranks, min(2 + len(counts) // 6, 6))
+    monotonic_z = abs(_z_score(effects, ranks))
+    neighbor_z = _z_score(effects[1:], effects[:-1])
+    has_trend = max(monotonic_z, neighbor_z) > _DEVIATIONS
+
+    # Fit a polynomial of the rank, with one more degree for every six values, and test what it leaves.
+    degree = min(1 + len(counts) // 6, 5)
+    powers = np.vander(ranks, degree + 1)
     curve = powers @ np.linalg.lstsq(powers * scale[:, None], effects, rcond=None)[0]
-    return trend > _DEVIATIONS, error_reduction(codes, residuals - curve[codes]) > 0
+    return has_trend, error_reduction(codes, residuals - curve[codes]) > 0
 
 
 def _z_score(first: F64, second: F64) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -15,7 +15,7 @@ from trilith.tools.init.errors import InitError, NoLabelError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, I64
     from trilith.tools.init.columns import ColumnProfile
 
 LABELS = word_set("label labels target y outcome reward class")
@@ -36,6 +36,10 @@ NEGATIVE = word_set(
 _NEGATED = re.compile(r"(no|not|non|un)[ _-]")
 _LABELED_ITEM = re.compile(r".+([-:])[01]")
 _MOST_CLASSES = 21
+# A few stray values do not change the kind of label, so a rule needs to fit only this share.
+_NEARLY_ALL = 0.98
+# If more than this share of a label is empty, an empty value may mean a negative.
+_OFTEN_EMPTY = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +62,17 @@ class Label:
         return (self.section or {}).get("loss") in (None, "logistic")
 
 
+class _Rule(NamedTuple):
+    """How a column's values become labels, and why. None leaves a key of `label` at its default."""
+
+    reason: str
+    positive_if: str | None = None
+    loss: str | None = None
+
+
+_POSITIVE_IF_FILLED = _Rule("filled only for positives", positive_if='!= ""')
+
+
 def find_label_column(
     columns: Mapping[str, ColumnProfile], name: str | None, *, are_named: bool
 ) -> ColumnProfile:
@@ -66,37 +81,25 @@ def find_label_column(
     are_named: Whether the column names come from the data or the user.
     """
     everything = list(columns.values())
-    flags = [column for column in everything if len(column.values) == 2 and _is_flag(column)]
-    ends = [column for column in flags if column in (everything[0], everything[-1])]
     if name is not None:
-        partly = [column for column in everything if name.lower() in column.words]
+        partial_matches = [column for column in everything if name.lower() in column.words]
         try:
             return find_column(columns, name, "--label")
         except InitError:
-            if len(partly) == 1:
-                return partly[0]
+            if len(partial_matches) == 1:
+                return partial_matches[0]
             if are_named or name.isdecimal():
                 raise
-    for words in (LABELS, ACTIONS, RATINGS):
-        found = [
-            column
-            for column in everything
-            if has_outcome_name(column, words) and len(column.values) != 1
-        ]
-        if len(found) == 1:
-            return found[0]
-        if found:
-            flags = found
-            break
-    else:
-        slates = [column for column in everything if has_labeled_items(column)]
-        found = slates or (ends if len(flags) == 1 or not are_named else [])
-        if not found and not are_named:
-            found = flags
-        if len(found) == 1:
-            return found[0]
-    if flags:
-        names = ", ".join(column.name for column in flags)
+
+    named = _columns_with_label_names(everything)
+    flags = [column for column in everything if len(column.values) == 2 and _is_flag(column)]
+    candidates = named or _columns_with_label_values(everything, flags, are_named=are_named)
+    if len(candidates) == 1:
+        return candidates[0]
+
+    suggestions = named or flags
+    if suggestions:
+        names = ", ".join(column.name for column in suggestions)
         raise InitError(
             f"the label is not obvious; give --label with a column such as {names}, or --model "
             "recommender for a log of positive events. For a list of items, give --online and --item"
@@ -106,10 +109,34 @@ def find_label_column(
     )
 
 
+def _columns_with_label_names(columns: Sequence[ColumnProfile]) -> list[ColumnProfile]:
+    """Return the varying columns that are named like a label, or else like an action, or else like a rating."""
+    varying = [column for column in columns if len(column.values) != 1]
+    for words in (LABELS, ACTIONS, RATINGS):
+        matches = [column for column in varying if has_outcome_name(column, words)]
+        if matches:
+            return matches
+    return []
+
+
+def _columns_with_label_values(
+    columns: Sequence[ColumnProfile], flags: list[ColumnProfile], *, are_named: bool
+) -> list[ColumnProfile]:
+    """Return the lists of labeled items, or else the binary columns (`flags`) that are placed like a label."""
+    slates = [column for column in columns if has_labeled_items(column)]
+    if slates:
+        return slates
+
+    first_or_last = [flag for flag in flags if flag in (columns[0], columns[-1])]
+    if not are_named:
+        return first_or_last or flags
+    return first_or_last if len(flags) == 1 else []
+
+
 def has_outcome_name(column: ColumnProfile, words: frozenset[str]) -> bool:
     """Return whether a column's name is one of `words`, apart from an affix as in is_click."""
-    own = [word for word in column.words if word not in _PREFIXES]
-    return len(own) == 1 and own[0] in words
+    stem = [word for word in column.words if word not in _PREFIXES]
+    return len(stem) == 1 and stem[0] in words
 
 
 def infer_label(
@@ -125,20 +152,23 @@ def infer_label(
         raise InitError(f"--positive-if makes a binary label, so leave out --loss {loss}")
     if not column.values:
         raise InitError(f"the label {column.name} has no single values; give another --label")
+
     reason = "as given"
     if positive_if is None and loss in (None, "logistic"):
-        positive_if, guessed, reason = _infer_rule(column)
-        if loss is not None and guessed is not None:
+        reason, positive_if, guessed_loss = _infer_rule(column)
+        if loss is not None and guessed_loss is not None:
             raise InitError(
                 f"{column.name} is not binary; give a rule such as --positive-if '> 10'"
             )
-        loss = guessed
+        loss = guessed_loss
+
     section = {"column": column.name, "positive_if": positive_if, "loss": loss}
     section = {key: value for key, value in section.items() if value is not None}
     if loss not in (None, "logistic"):
         if column.numbers is None:
             raise InitError(f"--loss {loss} needs numbers, but {column.name} has other values")
         return Label(column, reason, section, column.numbers)
+
     target, _ = binary_labels(column.column, positive_if)
     if np.isnan(target).all():
         raise InitError(
@@ -151,91 +181,122 @@ def _is_flag(column: ColumnProfile) -> bool:
     return all(value.strip().lower() in {"-1", *NEGATIVE, *_POSITIVE} for value in column.values)
 
 
-def _infer_rule(column: ColumnProfile) -> tuple[str | None, str | None, str]:
-    """Return the label's `positive_if` and `loss`, and the reason for them."""
-    numbers = column.numbers
-    empty = 1 - column.present.mean()
+def _infer_rule(column: ColumnProfile) -> _Rule:
+    empty_share = float(1 - column.present.mean())
     if column.is_id and len(column.values) > _MOST_CLASSES:
-        if empty > 0.05:
-            return '!= ""', None, "filled only for positives"
+        if empty_share > _OFTEN_EMPTY:
+            return _POSITIVE_IF_FILLED
         raise NoLabelError(f"{column.name} holds IDs, not labels; give --label with another column")
-    if numbers is None:
-        if empty > 0.05 and not 1 < len(column.values) <= _MOST_CLASSES:
-            return '!= ""', None, "filled only for positives"
-        return _string_rule(column), None, "strings"
+    if column.numbers is not None:
+        return _number_rule(column, column.numbers, empty_share)
+
+    has_classes = 1 < len(column.values) <= _MOST_CLASSES
+    if empty_share > _OFTEN_EMPTY and not has_classes:
+        return _POSITIVE_IF_FILLED
+    return _Rule("strings", positive_if=_membership_rule(_positive_strings(column)))
+
+
+def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Rule:
     values, counts = np.unique(numbers[~np.isnan(numbers)], return_counts=True)
-    # A few stray values do not change the kind of label.
-    is_binary = any(
-        counts[np.isin(values, (low, 1))].sum() >= 0.98 * counts.sum() for low in (0, -1)
-    )
-    is_rating = len(values) <= _MOST_CLASSES and values[0] >= 0 and values[-1] <= 10
-    is_rating &= column.name_has_any_word(RATINGS) or (values[0] > 0 and values[-1] in (5, 10))
-    if empty > 0.05 and values[0] > 0 and (len(values) == 1 or (empty > 0.5 and not is_rating)):
-        return '!= ""', None, "filled only for positives"
-    if is_binary and counts[values > 1].sum() <= 0.05 * counts[values == 1].sum():
-        return None, None, "binary"
+    lowest = values[0]
+    highest = values[-1]
+    is_rating = _is_rating(column, values)
+
+    is_marker = len(values) == 1 and empty_share > _OFTEN_EMPTY
+    is_sparse_amount = empty_share > 0.5 and not is_rating
+    if lowest > 0 and (is_marker or is_sparse_amount):
+        return _POSITIVE_IF_FILLED
+    if _is_binary(values, counts):
+        return _Rule("binary")
     if len(values) == 2:
-        return f"> {values[0]:.15g}", None, "two values, of which the larger is positive"
+        return _Rule("two values, of which the larger is positive", positive_if=f"> {lowest:.15g}")
+
     if is_rating:
-        least = 8 if values[-1] > 5 else 4
-        if not values[0] < least <= values[-1]:
-            least = values[-1]
-        return f">= {least:g}", None, f"ratings from {values[0]:g} to {values[-1]:g}"
-    if values[0] == 0 and counts[0] >= 0.5 * counts.sum():
-        return "> 0", None, "an amount that is mostly 0 (--loss poisson predicts the amount)"
-    if values[0] >= 0 and values[-1] > 1:
-        return None, "poisson", "an amount, which the model predicts"
-    return None, "squared", "a number, which the model predicts"
+        threshold = 8 if highest > 5 else 4  # of ten points or five stars
+        if not lowest < threshold <= highest:
+            threshold = highest
+        return _Rule(f"ratings from {lowest:g} to {highest:g}", positive_if=f">= {threshold:g}")
+
+    if lowest == 0 and counts[0] >= 0.5 * counts.sum():
+        return _Rule(
+            "an amount that is mostly 0 (--loss poisson predicts the amount)", positive_if="> 0"
+        )
+    if lowest >= 0 and highest > 1:
+        return _Rule("an amount, which the model predicts", loss="poisson")
+    return _Rule("a number, which the model predicts", loss="squared")
 
 
-def _string_rule(column: ColumnProfile) -> str:
-    plain = {value.strip(): value.strip().lower() for value in column.values}
-    positive = [value for value, low in plain.items() if low in _POSITIVE]
-    negative = [value for value, low in plain.items() if low in NEGATIVE or _NEGATED.match(low)]
-    known = {*positive, *negative}
+def _is_rating(column: ColumnProfile, sorted_values: F64) -> bool:
+    lowest = sorted_values[0]
+    highest = sorted_values[-1]
+    fits_scale = len(sorted_values) <= _MOST_CLASSES and lowest >= 0 and highest <= 10
+    has_usual_ends = lowest > 0 and highest in (5, 10)
+    return bool(fits_scale and (has_usual_ends or column.name_has_any_word(RATINGS)))
+
+
+def _is_binary(values: F64, counts: I64) -> bool:
+    """Return whether nearly all numbers are 0 and 1, or -1 and 1, and are not counts of a rare event."""
+    covered = max(counts[np.isin(values, (negative, 1))].sum() for negative in (0, -1))
+    are_counts = counts[values > 1].sum() > 0.05 * counts[values == 1].sum()
+    return bool(covered >= _NEARLY_ALL * counts.sum() and not are_counts)
+
+
+def _positive_strings(column: ColumnProfile) -> list[str]:
+    """Return the values that mean a positive label. Raises InitError if that is unclear."""
+    classes = {value.strip() for value in column.values}
+    positive = {value for value in classes if value.lower() in _POSITIVE}
+    negative = {
+        value for value in classes if value.lower() in NEGATIVE or _NEGATED.match(value.lower())
+    }
+    known = positive | negative
     is_known = [value.strip() in known for value in column.values]
-    are_known = positive and column.counts[is_known].sum() >= 0.98 * column.counts.sum()
-    if negative and 1 < len(plain) <= _MOST_CLASSES and not are_known:
-        positive = [value for value in plain if value not in negative]
-    if not positive and len(plain) == 2:
-        positive = [column.values[int(column.counts.argmin())].strip()]
-    if not positive or len(plain) > _MOST_CLASSES:
-        common = [column.values[at] for at in np.argsort(-column.counts, kind="stable")[:5]]
+    are_understood = positive and column.counts[is_known].sum() >= _NEARLY_ALL * column.counts.sum()
+
+    if negative and not are_understood:
+        positive = classes - negative
+    if not positive and len(classes) == 2:
+        rarest = column.values[int(column.counts.argmin())]
+        positive = {rarest.strip()}
+
+    if not positive or len(classes) > _MOST_CLASSES:
+        common = [column.values[code] for code in np.argsort(-column.counts, kind="stable")[:5]]
         raise InitError(
             f"cannot tell which values of {column.name} are positive, among {', '.join(common)}; "
             f"give a rule such as --positive-if '== {common[-1]}'"
         )
-    quoted = [
-        f'"{value}"' if re.search(r"[,'\[\]]", value) else value for value in sorted(positive)
-    ]
+    return sorted(positive)
+
+
+def _membership_rule(values: Sequence[str]) -> str:
+    quoted = [f'"{value}"' if re.search(r"[,'\[\]]", value) else value for value in values]
     return f"== {quoted[0]}" if len(quoted) == 1 else f"in [{', '.join(quoted)}]"
 
 
 def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -> Label | None:
     """Return the label of a log that lists the items shown in each record, or None for any other log."""
-    own = column.lists
-    flat = [item for items in own for item in items]
-    is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
-    if is_flags and not column.is_list:
+    entries = _all_entries(column)
+    are_flags = {entry.lower() for entry in entries} <= {"0", "1", "-1", "true", "false"}
+    if are_flags and not column.is_list:
         return None
+
     lists = [other for other in others if other.is_list and max(map(len, other.lists)) > 1]
     if has_labeled_items(column):
-        explode = _explode_section(column, lists) | {"label_after": flat[0][-2]}
+        mark = entries[0][-2]  # the hyphen of N12-0
+        explode = _explode_section(column, lists) | {"label_after": mark}
         return Label(column, "each item ends with its label", section=None, explode=explode)
-    for shown in sorted(
-        lists, key=lambda column: -len({item for row in column.lists for item in row})
-    ):
-        pairs = list(zip(own, shown.lists, strict=True))
-        if is_flags and _list_lengths_match(column, shown):
+
+    # Items have more distinct values than their attributes, so try those lists first.
+    for shown in sorted(lists, key=lambda other: -len(set(_all_entries(other)))):
+        if are_flags and _list_lengths_match(column, shown):
             explode = _explode_section(shown, lists)
             explode["columns"][column.name] = column.name
             reason = f"a label for each item of {shown.name}"
             return Label(column, reason, {"column": column.name}, explode=explode)
-        among = sum(item in items for clicked, items in pairs for item in clicked)
-        if not is_flags and flat and among >= 0.9 * len(flat):
+        if not are_flags and _is_mostly_among(column, shown):
             explode = _explode_section(shown, lists) | {"positive_in": column.name}
             return Label(column, f"the positives among {shown.name}", section=None, explode=explode)
-    if column.is_typed_list and max(map(len, own)) > 1:
+
+    if column.is_typed_list and max(map(len, column.lists)) > 1:
         raise InitError(
             f"{column.name} holds lists, but no other column lists these items as shown; give --label "
             "with the column of clicked items"
@@ -243,15 +304,25 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
     return None
 
 
+def _all_entries(column: ColumnProfile) -> list[str]:
+    return [entry for row in column.lists for entry in row]
+
+
+def _is_mostly_among(clicked: ColumnProfile, shown: ColumnProfile) -> bool:
+    records = zip(clicked.lists, shown.lists, strict=True)
+    was_shown = [item in slate for clicks, slate in records for item in clicks]
+    return sum(was_shown) >= 0.9 * len(was_shown)
+
+
 def has_labeled_items(column: ColumnProfile) -> bool:
     """Return whether a column lists items with their labels, as in "N12-0 N7-1"."""
-    flat = [item for items in column.lists for item in items] if column.is_list else []
-    return bool(flat) and all(map(_LABELED_ITEM.fullmatch, flat))
+    entries = _all_entries(column) if column.is_list else []
+    return bool(entries) and all(map(_LABELED_ITEM.fullmatch, entries))
 
 
 def _list_lengths_match(first: ColumnProfile, other: ColumnProfile) -> bool:
     same = [len(a) == len(b) for a, b in zip(first.lists, other.lists, strict=True)]
-    return sum(same) >= 0.98 * len(same)
+    return sum(same) >= _NEARLY_ALL * len(same)
 
 
 def _explode_section(shown: ColumnProfile, lists: Sequence[ColumnProfile]) -> dict[str, Any]:
@@ -267,5 +338,6 @@ def _explode_section(shown: ColumnProfile, lists: Sequence[ColumnProfile]) -> di
             and column.separator == shown.separator
             and _list_lengths_match(column, shown)
         }
+
     separator = shown.separator or ("," if shown.is_stringified_list else None)
     return {"columns": columns} | ({} if separator is None else {"separator": separator})

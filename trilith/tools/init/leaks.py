@@ -32,36 +32,58 @@ _PAST = word_set(
     "avg average mean median past prev previous prior last hist history historical total lifetime "
     "expected estimated predicted user rate d"
 )
+# The AUC of a single column from which it is suspected. A suspicious name needs less evidence.
+_ENGAGEMENT_AUC = 0.6
+_RATING_AUC = 0.8
+_ANY_NAME_AUC = 0.9
+_OTHER_OUTCOME = Leak("it is another outcome of the same event", is_certain=True)
 
 
 def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     """Return how a column may leak the label, or None if it seems to be known at request time."""
-    is_engagement = not column.name_has_any_word(_PAST) and (
-        column.name_has_any_word(_ENGAGEMENT)
-        or (column.name_has_any_word(_ACTIVITIES) and column.name_has_any_word(_EXTENTS))
-    )
     auc = _single_column_auc(column, label)
-    if is_engagement and (label.target is None or "next" in column.words or auc > 0.6):
+    may_follow_event = label.target is None or "next" in column.words or auc > _ENGAGEMENT_AUC
+    if _has_engagement_name(column) and may_follow_event:
         return Leak("it measures engagement after the item was shown", is_certain=True)
-    outcome = Leak("it is another outcome of the same event", is_certain=True)
     if len(column.values) <= 2 and has_outcome_name(column, _REACTIONS):
-        return outcome
+        return _OTHER_OUTCOME
     if label.target is None:
         return _detect_slate_leak(column, label)
+
     leak = find_leak(_values(column), label.target, is_number=column.amounts is not None)
     if leak is not None and leak.is_certain:
-        is_entity = column.has_name_in(USER_WORDS | ITEM_WORDS) and len(column.values) > 2
-        return leak._replace(is_certain=not (is_entity and column.present.all()))
+        # A user or an item may determine the label honestly, so it only gets a warning.
+        return leak._replace(is_certain=not _is_user_or_item(column))
     if _is_derived_from_label(column, label.column):
         return Leak(f"it is a function of {label.column.name}", is_certain=True)
-    is_opposite = has_outcome_name(column, NEGATIVE) or (
-        {*column.words} ^ {*label.column.words} in ({"not"}, {"no"})
-    )
-    if (leak and is_opposite) or (auc > 0.8 and has_outcome_name(column, RATINGS)):
-        return outcome
-    return leak or (
-        Leak(f"it alone predicts the label very well ({auc:.2f})") if auc > 0.9 else None
-    )
+
+    # The remaining evidence is certain only together with a name.
+    if leak is not None and _has_opposite_name(column, label.column):
+        return _OTHER_OUTCOME
+    if auc > _RATING_AUC and has_outcome_name(column, RATINGS):
+        return _OTHER_OUTCOME
+    if leak is None and auc > _ANY_NAME_AUC:
+        return Leak(f"it alone predicts the label very well ({auc:.2f})")
+    return leak
+
+
+def _has_engagement_name(column: ColumnProfile) -> bool:
+    """Return whether a name is like dwell or read_time, but not like avg_read_time."""
+    if column.name_has_any_word(_PAST):
+        return False
+    measures_activity = column.name_has_any_word(_ACTIVITIES) and column.name_has_any_word(_EXTENTS)
+    return measures_activity or column.name_has_any_word(_ENGAGEMENT)
+
+
+def _has_opposite_name(column: ColumnProfile, label: ColumnProfile) -> bool:
+    """Return whether a name is like skipped or not_clicked."""
+    differing_words = set(column.words) ^ set(label.words)
+    return has_outcome_name(column, NEGATIVE) or differing_words in ({"not"}, {"no"})
+
+
+def _is_user_or_item(column: ColumnProfile) -> bool:
+    is_named = column.has_name_in(USER_WORDS | ITEM_WORDS)
+    return is_named and len(column.values) > 2 and bool(column.present.all())
 
 
 def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
@@ -73,6 +95,8 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
     labels = label.target[known]
     if not known.any() or (column.numbers is not None and (column.numbers % 1 > 0).any()):
         return False
+
+    # With one choice each, the groups' means vary far less than by chance, so the z-score is very negative.
     is_single = np.bincount(groups, labels) <= 1
     return bool(is_single.mean() > 0.9 and effect_size(groups, labels)[1] < -6)
 
@@ -82,13 +106,15 @@ def _single_column_auc(column: ColumnProfile, label: Label) -> float:
     if label.target is None or column.amounts is None:
         return 0.5
     known = ~np.isnan(label.target)
-    numbers = normalized_ranks(column.amounts[known])
+    ranks = normalized_ranks(column.amounts[known])
     target = label.target[known]
-    if not (len(target) and numbers.std() and target.std()):
+    if not (len(target) and ranks.std() and target.std()):
         return 0.5
+
+    # AUC is 0.5 plus the difference between the mean ranks of the classes (Mann-Whitney).
     if label.is_binary:
-        return 0.5 + abs(float(numbers[target == 1].mean() - numbers[target == 0].mean()))
-    return 0.5 + abs(float(np.corrcoef(numbers, normalized_ranks(target))[0, 1])) / 2
+        return 0.5 + abs(float(ranks[target == 1].mean() - ranks[target == 0].mean()))
+    return 0.5 + abs(float(np.corrcoef(ranks, normalized_ranks(target))[0, 1])) / 2
 
 
 def _values(column: ColumnProfile) -> F64:
@@ -106,6 +132,8 @@ def _is_derived_from_label(column: ColumnProfile, raw: ColumnProfile) -> bool:
         return False
     if raw.numbers is None and len(raw.values) > MOST_VALUES:
         return False
+
+    # Test whether the raw label predicts when the column has its most common value.
     is_common = (column.codes == column.counts.argmax())[raw.present]
     codes = sorted_codes(_values(raw)[raw.present])
     return explained_share(codes, is_common * 1.0, is_ordered=raw.numbers is not None) >= 0.98
@@ -116,8 +144,9 @@ def _detect_slate_leak(column: ColumnProfile, label: Label) -> Leak | None:
     if "positive_in" not in label.explode:
         return None
     pairs = list(zip(column.lists, label.column.lists, strict=True))
-    clicked = [(own, items) for own, items in pairs if items]
-    if sum(own[:1] == items[:1] for own, items in clicked) > 0.95 * len(clicked):
+    clicked = [(values, items) for values, items in pairs if items]
+    if sum(values[:1] == items[:1] for values, items in clicked) > 0.95 * len(clicked):
         return Leak("it repeats the clicked items", is_certain=True)
+
     has_clicks = np.array([bool(items) for _, items in pairs], np.float64)
     return find_leak(_values(column)[: len(pairs)], has_clicks, is_number=False)

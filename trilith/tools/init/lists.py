@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import re
 from itertools import chain
-from operator import ne
 from typing import TYPE_CHECKING, Any
 
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, are_weights, name_words, word_set
-from trilith.tools.init.features import UNSURE, Feature, has_fractions
+from trilith.tools.init.features import Feature, has_fractions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -22,6 +21,8 @@ HISTORIES = word_set(
 _WEIGHTS = word_set("weight weights wt wts count counts cnt cnts score scores seconds")
 _CODES = word_set("id ids type types action actions event events time times ts days hours pos")
 LISTS = ("multi_valued", "sequence", "vector")
+# A sequence gets the setting `last` if its lists are longer than this.
+_USUAL_LENGTH = 100
 
 
 def infer_sequences(
@@ -31,14 +32,15 @@ def infer_sequences(
     label: Label,
 ) -> Iterator[Feature]:
     """Yield the features, with each history as a sequence. `kinds` has the user's choices."""
-    ids = {}
+    ids = {}  # the values of each feature whose IDs a history could list
     for feature in features:
         column = columns[label.explode.get("columns", {}).get(feature.column, feature.column)]
         if feature.entry["kind"] == "categorical" and not column.has_name_in(USER_WORDS):
             values = [*chain(*column.lists)] if label.explode and column.is_list else column.values
             if column is label.column:  # each item ends with its label, as in N17-1
                 values = [value[:-2] for value in values]
-            ids[feature.entry["name"]] = {*values}
+            ids[feature.entry["name"]] = set(values)
+
     for feature in features:
         kind = feature.entry["kind"]
         name = feature.column
@@ -51,12 +53,17 @@ def attach_weights(
     features: list[Feature], columns: Mapping[str, ColumnProfile], kinds: Mapping[str, str]
 ) -> None:
     """Remove each list of weights from the features, and give it to the nearest parallel list of IDs."""
-    lists = [(own, columns[own.column]) for own in features if own.entry["kind"] in LISTS]
-    for at, (feature, column) in reversed([*enumerate(lists)]):
+    lists = [
+        (listed, columns[listed.column]) for listed in features if listed.entry["kind"] in LISTS
+    ]
+    for index, (feature, column) in reversed([*enumerate(lists)]):
         is_given = kinds.get(column.name) == "weights"
-        if (column.name in kinds or feature.entry.keys() & {"of", "weights"}) and not is_given:
+        has_other_role = column.name in kinds or feature.entry.keys() & {"of", "weights"}
+        if has_other_role and not is_given:
             continue
-        for owner, ids in lists[:at][::-1] + lists[at + 1 :]:
+
+        earlier_then_later = [*reversed(lists[:index]), *lists[index + 1 :]]
+        for owner, ids in earlier_then_later:
             is_free = "weights" not in owner.entry and owner.entry["kind"] != "vector"
             if is_free and _holds_weights(column, ids, is_given=is_given) and owner in features:
                 owner.entry["weights"] = column.name
@@ -66,43 +73,67 @@ def attach_weights(
 
 def _as_sequence(feature: Feature, column: ColumnProfile, ids: Mapping[str, set[str]]) -> Feature:
     """Make a list a sequence if it is padded, or shares the IDs of one of the features in `ids`."""
-    weight = re.compile(r"[:=][^:=]*$" if feature.entry.get("weights") == column.name else "$")
-    own = {weight.sub("", entry) for entry in {*column.entries}}
-    words = {word for word in column.words if word != "id" and not word.isdecimal()}
-    hints = words | ITEM_WORDS if words & HISTORIES else words
-    # Small integers coincide by chance, so they also need a related name or the same range.
-    are_small = all(value.isdecimal() and len(value) < 7 for value in own)
-    matches = []
-    for name, values in ids.items():
-        shared = len(own & values)
-        overlap = shared / max(1, len(own), len(values))
-        is_related = not hints.isdisjoint(name_words(name)) or (shared > 24 and overlap > 0.9)
-        if shared > max(2, 0.1 * len(own)) and (is_related or not are_small):
-            matches.append((len(words.intersection(name_words(name))), overlap, name))
-    keys: dict[str, Any] = {"of": max(matches)[2]} if matches else {}
-    keys |= {"padding": weight.sub("", column.padding)} if column.padding else {}
-    if not keys and feature.entry["kind"] != "sequence":
+    has_inline_weights = feature.entry.get("weights") == column.name
+
+    def id_of(entry: str) -> str:
+        return re.sub(r"[:=][^:=]*$", "", entry) if has_inline_weights else entry
+
+    settings: dict[str, Any] = {}
+    item = _feature_with_ids(column, {id_of(entry) for entry in set(column.entries)}, ids)
+    if item is not None:
+        settings["of"] = item
+    if column.padding:
+        settings["padding"] = id_of(column.padding)
+    if not settings and feature.entry["kind"] != "sequence":
         return feature
-    if any(row[0] == column.padding != row[-1] for row in column.lists if row):
-        keys["oldest_first"] = True
-    keys |= {"last": longest} if (longest := max(map(len, column.lists))) > 100 else {}
-    return Feature(feature.entry | {"kind": "sequence"} | keys, f"a history{UNSURE}")
+
+    is_padded_in_front = any(
+        row[0] == column.padding and row[-1] != column.padding for row in column.lists if row
+    )
+    if is_padded_in_front:
+        settings["oldest_first"] = True
+    longest = max(map(len, column.lists))
+    if longest > _USUAL_LENGTH:
+        settings["last"] = longest
+    return Feature.guessed(feature.entry | {"kind": "sequence"} | settings, "a history")
+
+
+def _feature_with_ids(
+    column: ColumnProfile, listed: set[str], ids: Mapping[str, set[str]]
+) -> str | None:
+    """Return the feature whose IDs a column lists. Prefer a similar name, and then a larger overlap."""
+    words = {word for word in column.words if word != "id" and not word.isdecimal()}
+    related_words = words | ITEM_WORDS if words & HISTORIES else words
+    # Small integers coincide by chance, so they also need a related name or the same range.
+    are_small = all(value.isdecimal() and len(value) < 7 for value in listed)
+
+    scores = {}
+    for name, values in ids.items():
+        shared = len(listed & values)
+        overlap = shared / max(1, len(listed), len(values))
+        shares_ids = shared > max(2, 0.1 * len(listed))
+        has_related_name = not related_words.isdisjoint(name_words(name))
+        has_same_range = shared > 24 and overlap > 0.9
+        if shares_ids and (has_related_name or has_same_range or not are_small):
+            scores[name] = (len(words.intersection(name_words(name))), overlap, name)
+    return max(scores, key=lambda name: scores[name], default=None)
 
 
 def _holds_weights(column: ColumnProfile, ids: ColumnProfile, *, is_given: bool) -> bool:
     """Return whether a column lists a weight for each entry of `ids`."""
-    if column.separator != ids.separator or any(
-        map(ne, map(len, column.lists), map(len, ids.lists))
-    ):
+    have_same_lengths = list(map(len, column.lists)) == list(map(len, ids.lists))
+    if column.separator != ids.separator or not have_same_lengths:
         return False
     if has_fractions(ids) or ids.name_has_any_word(_WEIGHTS) or ":" in "".join(column.entries):
         return False
+
     pairs = [*zip(chain(*ids.lists[:500]), chain(*column.lists[:500]), strict=True)]
     is_named = column.name_has_any_word(_WEIGHTS)
     # Lists of one length line up by chance, unless their padding does too.
-    is_aligned = (
-        len({0, *map(len, ids.lists)}) > 2 or len({p for p in pairs if p[0] == ids.padding}) == 1
-    )
+    lengths_vary = len({len(row) for row in ids.lists if row}) > 1
+    padding_weights = {weight for entry, weight in pairs if entry == ids.padding}
+    is_aligned = lengths_vary or len(padding_weights) == 1
     is_plausible = is_named or (is_aligned and not column.name_has_any_word(_CODES))
+
     pairs = [pair for pair in pairs if pair[0] != ids.padding]
     return is_given or (is_plausible and are_weights(pairs, ids, is_likely=is_named))

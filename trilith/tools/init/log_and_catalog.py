@@ -12,35 +12,34 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import find_column
-from trilith.tools.init.drafter import ExcludedColumn, Options
+from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoIdsError
-from trilith.tools.init.recommender import NOT_OF_ITEM, RecommenderDrafter
+from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
+from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import infer_settings, sample_data
 from trilith.tools.init.text_format import FormatOptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.sample import Sample
 
 _MOST_FILES = 100
+# Files belong to one table if they share more than this part of their columns.
+_SHARED_COLUMNS = 0.7
+# A catalog matches a log if they share more than this part of the smaller set of IDs.
+_SHARED_IDS = 0.2
 
 
 def find_tables(path: str, options: Options) -> list[str]:
     """Return a path or pattern for each group of files with mostly the same columns in a local folder, largest first."""
-    files = DataFileFinder(path)() if Path(path).is_dir() else []
-    groups: dict[frozenset[str], list[Path]] = {}
-    for file in files if len(files) <= _MOST_FILES else ():
-        if file.format_suffix not in (".md", ".yaml", ".log"):
-            with suppress(InitError, SourceError):
-                own = frozenset(infer_settings(file, options.source)[1])
-                alike = (known for known in groups if len(known & own) > 0.7 * len(known | own))
-                groups.setdefault(next(alike, own), []).append(Path(file.path))
+    groups = _group_by_columns(path, options)
+    groups.sort(key=lambda group: -sum(file.stat().st_size for file in group))
+
     tables = []
-    for group in sorted(
-        groups.values(), key=lambda group: -sum(file.stat().st_size for file in group)
-    ):
+    for group in groups:
         names = [str(Path(path, os.path.relpath(file, path))) for file in group]
         prefix = os.path.commonprefix(names)  # noqa: RUF071  # it may end within a name
         pattern = names[0] if len(names) == 1 else f"{prefix}*{group[0].suffix}"
@@ -48,10 +47,30 @@ def find_tables(path: str, options: Options) -> list[str]:
             if len(DataFileFinder(pattern)()) == len(names):
                 tables.append(pattern)
                 continue
+
+        # No pattern matches exactly this group, so each of its files is a table.
         if not tables:
             return []  # the largest table must stay whole
         tables += names  # such as customers.csv and suppliers.csv
     return tables
+
+
+def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
+    files = DataFileFinder(path)() if Path(path).is_dir() else []
+    if len(files) > _MOST_FILES:
+        return []
+
+    groups: dict[frozenset[str], list[Path]] = {}
+    for file in files:
+        if file.format_suffix in (".md", ".yaml", ".log"):
+            continue
+        with suppress(InitError, SourceError):
+            names = frozenset(infer_settings(file, options.source).columns)
+            similar = (
+                key for key in groups if len(key & names) > _SHARED_COLUMNS * len(key | names)
+            )
+            groups.setdefault(next(similar, names), []).append(Path(file.path))
+    return list(groups.values())
 
 
 def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
@@ -60,9 +79,12 @@ def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -
         path: sample_data(path, options.source if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
     }
-    columns = {name: own for sample in samples.values() for name, own in sample.columns.items()}
+    columns = {
+        name: column for sample in samples.values() for name, column in sample.columns.items()
+    }
     for name in (*options.keep, *options.drop, *options.kinds):
         find_column(columns, name, "--keep, --drop or --kind")
+
     for path in logs[:-1]:
         with suppress(NoIdsError):
             return _draft_from_log(path, catalogs, samples, options)
@@ -91,28 +113,44 @@ def _draft_from_log(
     log = replace(drafter.build_draft(are_named=events.source.get("header", True)), data=path)
     ids = events.columns[str(log.item)]
     model = log.sections["model"]
+
+    catalog_options = replace(
+        options, item=None, time=None, user=model["user"], event=model.get("event")
+    )
     drafts = []
-    for other in (other for other in catalogs if other != path):
-        sample = samples[other]
-        own = replace(options, item=None, time=None, user=model["user"], event=model.get("event"))
-        lister = CatalogDrafter(sample, _options_for(sample, own))
-        if options.catalog is None and CatalogDrafter(sample, Options()).item_column() is None:
-            continue  # a list of users, or another log
-        guesses = [sample.columns.get(ids.name), lister.item_column(is_certain=True)]
-        if options.catalog is not None:
-            guesses += sample.columns.values()
-        for item in filter(None, guesses):
-            shared = len({*ids.values} & {*item.values})
-            if shared > 0.2 * min(len(ids.values), len(item.values)) * sample.is_complete:
-                draft = replace(lister.build_catalog_draft(item, ids.values), data=other)
-                drafts.append(((item.name == ids.name, len(draft.features)), draft))
-                break
+    for other in catalogs:
+        if other == path:
+            continue
+        draft = _draft_catalog(samples[other], ids, catalog_options)
+        if draft is not None:
+            drafts.append(replace(draft, data=other))
     if not drafts:
         raise NoIdsError(
             f"no column of {' or '.join(catalogs)} has the IDs of {ids.name}, such as {ids.values[0]}; give "
             "--item with the log's column of the catalog's IDs"
         )
-    return _combine(log, max(drafts, key=lambda pair: pair[0])[1])
+
+    best = max(drafts, key=lambda draft: (draft.item == ids.name, len(draft.features)))
+    return _combine(log, best)
+
+
+def _draft_catalog(sample: Sample, ids: ColumnProfile, options: Options) -> Draft | None:
+    """Draft a table as the catalog of a log's item `ids`. Return None if it does not list them."""
+    drafter = CatalogDrafter(sample, _options_for(sample, options))
+    if options.catalog is None and CatalogDrafter(sample, Options()).item_column() is None:
+        return None  # a list of users, or another log
+
+    candidates = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
+    if options.catalog is not None:
+        candidates += sample.columns.values()
+
+    # A sample of a large catalog may have only a few of the log's items.
+    needed_share = _SHARED_IDS if sample.is_complete else 0
+    for item in filter(None, candidates):
+        shared = len(set(ids.values) & set(item.values))
+        if shared > needed_share * min(len(ids.values), len(item.values)):
+            return drafter.build_catalog_draft(item, ids.values)
+    return None
 
 
 def without_catalog(draft: Draft) -> Draft:
@@ -120,16 +158,22 @@ def without_catalog(draft: Draft) -> Draft:
     if "stages" not in draft.sections:
         return draft
     features = [feature for feature in draft.features if "attribute_of" not in feature.entry]
-    lacks = {"stages": {}, "serve": {}, "model": draft.sections["model"] | {"catalog_only": False}}
-    return replace(draft, features=features, sections=draft.sections | lacks)
+    overrides = {
+        "stages": {},
+        "serve": {},
+        "model": draft.sections["model"] | {"catalog_only": False},
+    }
+    return replace(draft, features=features, sections=draft.sections | overrides)
 
 
 def _combine(log: Draft, catalog: Draft) -> Draft:
+    """Return the log's draft with the attributes and the rules of the catalog."""
     item = log.sections["model"]["item"]
     ids = [feature for feature in log.features if "attribute_of" not in feature.entry]
     taken = {*(feature.entry["name"] for feature in ids), log.sections["event_time"].get("column")}
     # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
-    taken |= {entry.column for entry in log.left_out if NOT_OF_ITEM in entry.reason}
+    taken |= {entry.column for entry in log.left_out if entry.kind is Exclusion.NOT_OF_ITEM}
+
     attributes = {
         feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
         for feature in (*log.features, *catalog.features)
@@ -139,7 +183,12 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
     ]
     reason = "the log uses this name for something else; rename the column to use it"
-    left_out += [ExcludedColumn(name, reason) for name in attributes if name in taken]
+    left_out += [
+        ExcludedColumn(name, Exclusion.RESERVED_NAME, reason)
+        for name in attributes
+        if name in taken
+    ]
+
     stages = catalog.sections["stages"]
     if catalog.item != log.item:
         stages["catalog_rows"]["id"] = catalog.item

@@ -7,7 +7,7 @@ the result, and random labels select the same pairs as no labels.
 from __future__ import annotations
 
 import math
-from itertools import combinations
+from itertools import chain, combinations
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -26,12 +26,18 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
 
 _KINDS = ("categorical", "numeric", "bucketised", "hour_of_day", "day_of_week")
-_FEWEST_ROWS, _MOST_ROWS, _MOST_FEATURES, _BUCKETS = 50, 20_000, 64, 8
+_FEWEST_ROWS = 50
+# These two bound the time of the search, which measures every pair on every row.
+_MOST_ROWS = 20_000
+_MOST_FEATURES = 64
+_BUCKETS = 8
+_BACKFIT_ROUNDS = 3
 # A group's mean is shrunk as if the group had this many more rows with the residual 0.
 _PRIOR_ROWS = 10
 # A gain must exceed chance by this many standard deviations, plus a multiple of its largest term, because
 # a sum of few squares has a long tail.
-_DEVIATIONS, _LARGEST_TERMS = 4, 14
+_DEVIATIONS = 4
+_LARGEST_TERMS = 14
 
 
 def select_feature_crosses(
@@ -47,7 +53,25 @@ def select_feature_crosses(
     has_numbers = any(entry["kind"] == "numeric" for entry in entries)
     if labels is None or len(labels) < _FEWEST_ROWS or (all_fit and not has_numbers):
         return "auto" if entries else "off"
+
     rows = np.random.default_rng(0).permutation(len(labels))[:_MOST_ROWS]
+    groups, boundaries = _group_rows(entries, column_of, rows)
+    if all_fit:
+        return {"boundaries": boundaries} if boundaries else "auto"
+
+    names = [entry["name"] for entry in entries]
+    pairs = _best_feature_crosses(names, groups, rank_labels(labels[rows]))
+    section: dict[str, Any] = {"of": [list(pair) for pair in pairs]}
+    used_boundaries = {name: boundaries[name] for name in chain(*pairs) if name in boundaries}
+    if used_boundaries:
+        section["boundaries"] = used_boundaries
+    return section
+
+
+def _group_rows(
+    entries: Sequence[Mapping[str, Any]], column_of: Callable[[str], Any], rows: I64
+) -> tuple[dict[str, I64], dict[str, list[float]]]:
+    """Return, by feature, the group (ID or bucket) of each of `rows`, and the boundaries of numeric features."""
     groups = {}
     boundaries = {}
     for entry in entries:
@@ -59,6 +83,7 @@ def select_feature_crosses(
         if entry["kind"] == "categorical":
             groups[name] = column.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
             continue
+
         if entry.get("number_format"):
             column = remove_units(column, entry["number_format"])
         numbers = parse_numbers(column).values
@@ -66,13 +91,7 @@ def select_feature_crosses(
         groups[name] = np.searchsorted([*edges, np.inf], numbers, "right")  # NaN is last
         if entry["kind"] == "numeric" and edges and "${" not in name:  # keys cannot escape this
             boundaries[name] = edges
-    if all_fit:
-        return {"boundaries": boundaries} if boundaries else "auto"
-    pairs = _best_feature_crosses(
-        [entry["name"] for entry in entries], groups, rank_labels(labels[rows])
-    )
-    boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
-    return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
+    return groups, boundaries
 
 
 def rank_labels(labels: F64) -> F64:
@@ -92,12 +111,13 @@ def _bucket_boundaries(numbers: F64) -> list[float]:
         sizes = np.minimum(counts, (counts.sum() - counts.max()) / (_BUCKETS - 1))
         buckets = (np.cumsum(sizes) - sizes / 2) * _BUCKETS // sizes.sum()
         starts = np.unique(buckets, return_index=True)[1]
+
     # Edges lie between two values, and rounding moves them by at most a sixth of a bucket.
     edges = np.append(values[:1], (values[starts[1:] - 1] + values[starts[1:]]) / 2)
-    gaps = [np.diff(edges[at - 1 : at + 2]).min() for at in range(1, len(edges))]
+    gaps = [np.diff(edges[index - 1 : index + 2]).min() for index in range(1, len(edges))]
     steps = zip(edges[1:].tolist(), gaps, strict=True)
-    found = [round(edge, math.ceil(-math.log10(gap / 3))) for edge, gap in steps if gap > 1e-30]
-    return [int(edge) if edge.is_integer() else edge for edge in found]
+    rounded = [round(edge, math.ceil(-math.log10(gap / 3))) for edge, gap in steps if gap > 1e-30]
+    return [int(edge) if edge.is_integer() else edge for edge in rounded]
 
 
 def _best_feature_crosses(
@@ -105,66 +125,93 @@ def _best_feature_crosses(
 ) -> list[tuple[str, str]]:
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
     residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
-    promise = {
-        name: (error_reduction(codes, residuals), _entropy(codes)) for name, codes in groups.items()
-    }
-    ranked = sorted(groups, key=promise.__getitem__, reverse=True)[:_MOST_FEATURES]
-    for name in 3 * [name for name in ranked if promise[name][0]]:  # backfit an additive model
+    gains = {name: error_reduction(codes, residuals) for name, codes in groups.items()}
+    entropies = {name: _entropy(codes) for name, codes in groups.items()}
+    ranked = sorted(groups, key=lambda name: (gains[name], entropies[name]), reverse=True)
+    ranked = ranked[:_MOST_FEATURES]
+
+    # Backfit an additive model, so that a pair gains only by its interaction.
+    predictive = [name for name in ranked if gains[name]]
+    for name in _BACKFIT_ROUNDS * predictive:
         residuals = _subtract_group_means(groups[name], residuals)
+    chosen = _choose_by_gain(ranked, groups, residuals)
 
-    def cross_groups(pair: tuple[str, str]) -> I64:
-        first = groups[pair[0]]
-        second = groups[pair[1]]
-        keys: I64 = first * (second.max() + 1) + second
-        return keys if keys.max() < len(keys) else _renumber(keys)
+    def are_redundant(first: str, second: str) -> bool:
+        """Return whether each feature alone has nearly all the information of the pair."""
+        joint = _entropy(_cross_groups(groups, (first, second)))
+        return all(abs(entropies[name] - joint) < 0.1 * joint for name in (first, second))
 
-    gains = {
-        pair: error_reduction(cross_groups(pair), residuals) for pair in combinations(ranked, 2)
-    }
-    chosen: list[tuple[str, str]] = []
-    # Each choice lowers the gains of similar pairs, so the best gain is measured again before it is trusted.
-    while any(gains.values()) and len(chosen) < MOST_PAIRS:
-        best = max(gains, key=gains.__getitem__)
-        gains[best] = error_reduction(cross_groups(best), residuals)
-        if gains[best] == max(gains.values()) > 0:
-            chosen.append(best)
-            residuals = _subtract_group_means(cross_groups(best), residuals)
-            gains[best] = 0
-
-    def are_redundant_features(first: str, second: str) -> bool:
-        joint = _entropy(cross_groups((first, second)))
-        return all(abs(promise[name][1] - joint) < 0.1 * joint for name in (first, second))
-
-    # Most sparse pairs show their gain only in more rows. The sample lacks some features, such as the hour.
+    # Fill the remaining places, because most sparse pairs show their gain only in more rows.
+    unsampled = [name for name in names if name not in groups]  # such as the hour
     paired: list[str] = []
-    for name in (*(name for name in names if name not in groups), *ranked):
-        others = (other for other in paired if other in groups)
-        if len(chosen) < MOST_PAIRS and not any(
-            are_redundant_features(other, name) for other in others
-        ):
+    for name in unsampled + ranked:
+        if len(chosen) >= MOST_PAIRS:
+            break
+        if not any(are_redundant(other, name) for other in paired if other in groups):
             chosen += [(other, name) for other in paired if (other, name) not in chosen]
             paired.append(name)
     return chosen[:MOST_PAIRS]
 
 
+def _choose_by_gain(
+    names: list[str], groups: dict[str, I64], residuals: F64
+) -> list[tuple[str, str]]:
+    """Greedily choose the pairs that reduce the residuals the most."""
+    gains = {
+        pair: error_reduction(_cross_groups(groups, pair), residuals)
+        for pair in combinations(names, 2)
+    }
+
+    chosen: list[tuple[str, str]] = []
+    # Each choice lowers the gains of similar pairs, so the best gain is measured again before it is trusted.
+    while any(gains.values()) and len(chosen) < MOST_PAIRS:
+        best = max(gains, key=gains.__getitem__)
+        crossed = _cross_groups(groups, best)
+        gains[best] = error_reduction(crossed, residuals)
+        if gains[best] > 0 and gains[best] == max(gains.values()):
+            chosen.append(best)
+            residuals = _subtract_group_means(crossed, residuals)
+            gains[best] = 0
+    return chosen
+
+
+def _cross_groups(groups: dict[str, I64], pair: tuple[str, str]) -> I64:
+    """Number each row's combination of two groups, with numbers below the number of rows."""
+    first = groups[pair[0]]
+    second = groups[pair[1]]
+    keys: I64 = first * (second.max() + 1) + second
+    return keys if keys.max() < len(keys) else _renumber(keys)
+
+
 def _renumber(keys: I64) -> I64:
     """Return the inverse indices of np.unique(). Sorting keys with their rows is much faster than its argsort."""
-    bits = len(keys).bit_length()
-    ordered = np.sort(keys << bits | np.arange(len(keys)))
-    values = ordered >> bits
+    row_bits = len(keys).bit_length()
+    packed = np.sort((keys << row_bits) | np.arange(len(keys)))
+    sorted_keys = packed >> row_bits
+    rows = packed & ((1 << row_bits) - 1)
+
     numbers = np.zeros_like(keys)
-    numbers[ordered[1:] & (1 << bits) - 1] = np.cumsum(values[1:] != values[:-1])
+    numbers[rows[1:]] = np.cumsum(sorted_keys[1:] != sorted_keys[:-1])
     return numbers
 
 
 def error_reduction(groups: I64, residuals: F64) -> float:
-    """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it."""
+    """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it.
+
+    A row with the residual r, in a group of n rows with the sum S, gets the prediction p = w (S - r),
+    where w = 1 / (n - 1 + _PRIOR_ROWS). The best multiple of p lowers the error by (Σ p r)² / Σ p².
+    With Q = Σ r², a group adds w (S² - Q) to Σ p r, and w² ((n - 2) S² + Q) to Σ p².
+    """
     squared = residuals**2
-    counts, sums, squares = (np.bincount(groups, weights) for weights in (None, residuals, squared))
+    counts = np.bincount(groups)
+    sums = np.bincount(groups, residuals)
+    squares = np.bincount(groups, squared)
     weights = 1 / (counts - 1 + _PRIOR_ROWS)
     covariance = weights @ (sums**2 - squares)
     if covariance <= 0:
         return 0.0
+
+    # The variance of Σ p r if the residuals had random signs.
     variance = 2 * weights**2 @ (squares**2 - np.bincount(groups, squared**2))
     by_chance = _DEVIATIONS * abs(variance) ** 0.5 + _LARGEST_TERMS * (weights * squares).max()
     if covariance <= by_chance:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -10,23 +9,30 @@ import pyarrow as pa
 
 from trilith.job.data_notes.ids import find_placeholders
 from trilith.job.data_notes.label_leakage import normalized_ranks
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
 from trilith.tools.init.columns import (
-    ID_WORDS,
-    ITEM_WORDS,
-    USER_WORDS,
     ColumnProfile,
     effect_size,
     find_column,
     word_set,
 )
-from trilith.tools.init.drafter import RECOMMENDER, Drafter, ExcludedColumn
+from trilith.tools.init.drafter import NOTABLE_SHARE, RECOMMENDER, Drafter
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.event_time import DAY_US, time_problem
-from trilith.tools.init.features import Feature, infer_feature, uselessness_reason
-from trilith.tools.init.lists import HISTORIES
+from trilith.tools.init.event_weights import (
+    EVENT_WORDS,
+    UNKNOWN_EVENT,
+    default_event_weight,
+)
+from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
+from trilith.tools.init.features import (
+    Feature,
+    exclude_if_useless,
+)
+from trilith.tools.init.roles import ROLES, best_column_by_name, id_feature, may_be_id
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -34,48 +40,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.event_time import TimeColumn
-
-# The words that name each role, from the most to the least certain.
-ROLES = {
-    "user": (
-        USER_WORDS | word_set("customerid cust buyer listener player subscriber student person"),
-        word_set("profile household email cookie anonymous distinct"),
-        word_set(
-            "session sessionid sid visit basket cart order invoice receipt bill transaction playlist"
-        ),
-    ),
-    "item": (
-        ITEM_WORDS
-        | word_set(
-            "productid stock isbn game episode story course job business stockcode lineitem anime show"
-        ),
-        word_set("artist album app hotel venue restaurant place page url document doc title"),
-    ),
-}
 _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
 _SESSION_WORDS = word_set("session sessionid sid visit")
-ID_ENDINGS = ID_WORDS | word_set("no nr number idx")
-_NAME_ENDINGS = word_set("name title description url session")
-# These words do not change what a column identifies, unlike "group" in user_group_id.
-_QUALIFIERS = word_set("unique hashed external internal global ref")
-_EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
-# The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
-_WEIGHTS = (
-    (0, word_set("remove delete undo unlike skip return refund cancel cancellation fail")),
-    (-1, word_set("dislike dismiss hide hidden downvote thumbsdown notinterested")),
-    (0, word_set("not impression shown update catalog")),
-    (1, word_set("view pageview pv click detail open play read watch")),
-    (3, word_set("cart addtocart added basket wishlist fav favorite like save share checkout")),
-    (5, word_set("purchase buy bought order transaction booking download")),
-)
-_ENDING = "(s|d|[lp]?ed)?"
-# The words that do not change the meaning of a purchase, unlike those in "order declined" or "cart abandoned".
-_NEUTRAL = ITEM_WORDS | _EVENT_WORDS | word_set("add to begin start complete place create paid")
-_TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
-NOT_OF_ITEM = "it does not describe the item"
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
+# The least consistency within an item (see _per_item_consistency) of an attribute. A date needs more,
+# because the events of a short-lived item also share their date.
+_CONSISTENT = 0.7
+_CONSISTENT_DATE = 0.99
 
 
 class RecommenderDrafter(Drafter):
@@ -88,16 +61,22 @@ class RecommenderDrafter(Drafter):
         self._check_options()
         user, item = self._find_user_and_item(are_named=are_named)
         user = self._without_placeholders(user, item)
+
         for column in self._columns.values():
             if column in (user, item) or (len(column.values) == 1 and self._sample.is_complete):
                 self._times.pop(column.name, None)
         time = self._select_event_time()
         if time is None:
             self._order_without_times()
+
         features = [id_feature(user, "user"), id_feature(item, "item")]
         model: dict[str, Any] = {"kind": RECOMMENDER}
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
-        used = [user, item, *([] if time is None else [time.column])]
+        used = [user, item]
+        if time is not None:
+            used.append(time.column)
+
+        # Each record's user, or else its guest with a code beyond those of the users, or else -1.
         visitors = user.codes
         if (guest := self._find_guest_column(user, used)) is not None:
             features.append(id_feature(guest, "guest"))
@@ -106,19 +85,27 @@ class RecommenderDrafter(Drafter):
                 guest.present & ~user.present, guest.codes + len(visitors), visitors
             )
             used.append(guest)
+
         event = self._event_column(item, used)
         model["repeats"] = self._infer_allow_repeats(user, item, time, event)
         if event is not None:
             model |= {"event": event.name, "weights": self._infer_event_weights(event, user)}
             used.append(event)
+
         features += self._infer_attributes(visitors, item, model["item"], used)
         self._add_caveats(time, used)
         self._set_max_unusable(1 - item.present.mean(), "item")
-        if (anonymous := np.mean(visitors < 0)) > 0.01:
+        anonymous = np.mean(visitors < 0)
+        if anonymous > NOTABLE_SHARE:
             self._notes.append(
-                f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
-                "attributes; if another column identifies their order or visitor, give it as --guest"
+                Note(
+                    NoteKind.GUESS,
+                    f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
+                    "attributes; if another column identifies their order or visitor, give it as --guest",
+                    user.name,
+                )
             )
+
         self._sections["model"] = model
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
@@ -129,12 +116,15 @@ class RecommenderDrafter(Drafter):
         markers = {*find_placeholders(pa.array(user.values), user.counts, is_owner=False)}
         if not markers or len(markers) == len(user.values):
             return user
+
         ids = pa.array([None if value in markers else value for value in user.values])
         known = ColumnProfile(user.name, take_rows(ids, user.codes))
         # `missing` applies to every column, so a marker such as 0 would also erase items and prices.
         if np.isfinite(parse_numbers(pa.array([*markers])).values).any():
-            is_given = self._options.user or self._options.guest
-            return user if is_given else self._find_guest_column(known, [user, item]) or user
+            if self._options.user or self._options.guest:
+                return user
+            return self._find_guest_column(known, [user, item]) or user
+
         self._placeholders = frozenset(markers)
         self._columns = {**self._columns, user.name: known}
         return known
@@ -161,47 +151,65 @@ class RecommenderDrafter(Drafter):
             )
 
     def _find_user_and_item(self, *, are_named: bool) -> tuple[ColumnProfile, ColumnProfile]:
-        given = {"user": self._options.user, "item": self._options.item}
-        found = {
-            role: find_column(self._columns, name, f"--{role}")
-            for role, name in given.items()
-            if name is not None
-        }
-        if len(found) == 2 and found["user"] is found["item"]:
-            raise InitError("--user and --item must be different columns")
-        for role, column in found.items():
-            if column.is_typed_list or column.is_nested or not column.values:
-                raise InitError(f"--{role}: {column.name} must hold one ID in each record")
-        free = [column for column in self._unused_columns(found.values()) if may_be_id(column)]
+        """Assign the two roles by the options, then by the columns' names, and then by their order."""
+        by_role = self._roles_from_options()
+        candidates = [
+            column for column in self._unused_columns(by_role.values()) if may_be_id(column)
+        ]
+
         has_initials = self._columns.keys() >= {"u", "i"}
         for role, groups in ROLES.items():
             names = [*groups, word_set(role[0])] if has_initials else groups
-            if role not in found and (best := best_column_by_name(free, names)):
-                found[role] = best
-                free.remove(best)
-        missing = [role for role in ROLES if role not in found]
-        free = [
+            if role not in by_role and (best := best_column_by_name(candidates, names)):
+                by_role[role] = best
+                candidates.remove(best)
+
+        open_roles = [role for role in ROLES if role not in by_role]
+        if open_roles:
+            by_role |= self._guess_roles(open_roles, candidates, are_named=are_named)
+            self._reject_basket_format(by_role["user"], by_role["item"])
+            guesses = " and ".join(f"{by_role[role].name} is the {role}" for role in open_roles)
+            text = f"the names give no hint, so {guesses}; if not, give --user and --item"
+            self._notes.append(Note(NoteKind.GUESS, text))
+        return by_role["user"], by_role["item"]
+
+    def _roles_from_options(self) -> dict[str, ColumnProfile]:
+        names = {"user": self._options.user, "item": self._options.item}
+        by_role = {
+            role: find_column(self._columns, name, f"--{role}")
+            for role, name in names.items()
+            if name is not None
+        }
+        if len(by_role) == 2 and by_role["user"] is by_role["item"]:
+            raise InitError("--user and --item must be different columns")
+        for role, column in by_role.items():
+            if column.is_typed_list or column.is_nested or not column.values:
+                raise InitError(f"--{role}: {column.name} must hold one ID in each record")
+        return by_role
+
+    def _guess_roles(
+        self, roles: Sequence[str], candidates: Sequence[ColumnProfile], *, are_named: bool
+    ) -> dict[str, ColumnProfile]:
+        """Assign roles in order to the columns of recurring IDs. Raises NoIdsError unless there is one for each."""
+        recurring = [
             column
-            for column in free
+            for column in candidates
             if column.name not in self._times and 2 < len(column.values) < column.present.sum()
         ]
-        largest = sorted(free, key=lambda column: -len(column.values))[: len(missing)]
-        if not are_named and all(column in largest for column in free[: len(missing)]):
-            free = free[: len(missing)]
+
+        # Without a header, the first columns are the IDs if they also have the most values.
+        first = recurring[: len(roles)]
+        largest = sorted(recurring, key=lambda column: -len(column.values))[: len(roles)]
+        if not are_named and set(first) == set(largest):
+            recurring = first
+
         may_guess = self._options.wants_recommender or not are_named
-        if missing and may_guess and len(free) == len(missing):
-            found |= dict(zip(missing, free, strict=True))
-            self._reject_basket_format(found["user"], found["item"])
-            guesses = " and ".join(f"{found[role].name} is the {role}" for role in missing)
-            self._notes.append(
-                f"the names give no hint, so {guesses}; if not, give --user and --item"
-            )
-        elif missing:
+        if not may_guess or len(recurring) != len(roles):
             raise NoIdsError(
-                f"no column looks like the {' or the '.join(missing)}; give "
-                f"{' and '.join(f'--{role}' for role in missing)}. The columns are {', '.join(self._columns)}"
+                f"no column looks like the {' or the '.join(roles)}; give "
+                f"{' and '.join(f'--{role}' for role in roles)}. The columns are {', '.join(self._columns)}"
             )
-        return found["user"], found["item"]
+        return dict(zip(roles, recurring, strict=True))
 
     def _reject_basket_format(self, user: ColumnProfile, item: ColumnProfile) -> None:
         """Raise InitError if two guessed columns may be the first items of baskets."""
@@ -216,15 +224,24 @@ class RecommenderDrafter(Drafter):
     def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
         if time is not None and not (time.valid_times_us % DAY_US).any():
             self._notes.append(
-                f"{time.column.name} has no time of day, so the events of one day have no order; to use "
-                "the order of the file, give --time none"
+                Note(
+                    NoteKind.LIMITATION,
+                    f"{time.column.name} has no time of day, so the events of one day have no order; to use "
+                    "the order of the file, give --time none",
+                    time.column.name,
+                )
             )
+
         for column in self._unused_columns(used):
             count = 0 if column.numbers is None else (column.numbers < 0).sum()
             if 0 < count < len(column.codes) / 2:
                 self._notes.append(
-                    f"{column.name} is negative in {count:,} sampled records; if they are refunds, remove "
-                    "them or give them a type of weight 0 (--event, --weight), or they count as purchases"
+                    Note(
+                        NoteKind.GUESS,
+                        f"{column.name} is negative in {count:,} sampled records; if they are refunds, remove "
+                        "them or give them a type of weight 0 (--event, --weight), or they count as purchases",
+                        column.name,
+                    )
                 )
 
     def _find_guest_column(
@@ -234,7 +251,7 @@ class RecommenderDrafter(Drafter):
         if (name := self._options.guest) is not None:
             return self._given_column(name, "--guest", used)
         ids = filter(may_be_id, self._unused_columns(used))
-        free = [column for column in ids if (column.present & ~user.present).mean() > 0.01]
+        free = [column for column in ids if (column.present & ~user.present).mean() > NOTABLE_SHARE]
         return best_column_by_name(free, [_GUEST_WORDS, _SESSION_WORDS])
 
     def _given_column(self, name: str, option: str, used: Sequence[ColumnProfile]) -> ColumnProfile:
@@ -260,16 +277,21 @@ class RecommenderDrafter(Drafter):
         if self._options.repeats is not None:
             self._reasons["model.repeats"] = "as given"
             return self._options.repeats
+
+        # Sort the events by user and time, and number their (user, item) pairs.
         rows = np.flatnonzero(user.present & item.present)
-        rows = rows[np.lexsort((rows if time is None else time.us[rows], user.codes[rows]))]
+        order = rows if time is None else time.us[rows]
+        rows = rows[np.lexsort((order, user.codes[rows]))]
         pairs = user.codes[rows] * len(item.values) + item.codes[rows]
+
         # A reload or a purchase after a view is not a return to the item.
-        is_other = np.diff(pairs, prepend=-1) != 0
+        is_new_visit = np.diff(pairs, prepend=-1) != 0
         if time is not None:
-            is_other[1:] |= np.diff(time.us[rows]) >= DAY_US
+            is_new_visit[1:] |= np.diff(time.us[rows]) >= DAY_US
         if event is not None:
             pairs = pairs * (len(event.values) + 1) + event.codes[rows]
-        pairs = pairs[is_other]
+        pairs = pairs[is_new_visit]
+
         share = 1 - len(np.unique(pairs)) / len(pairs) if len(pairs) else 0.0
         self._reasons["model.repeats"] = (
             f"{share:.1%} of events return to an item that the user had"
@@ -285,18 +307,21 @@ class RecommenderDrafter(Drafter):
             if not 0 < len(column.values) <= _MOST_TYPES:
                 raise InitError(f"--event: {name} must have 1 to {_MOST_TYPES} types, such as view")
             return column
-        free = self._unused_columns(used) if name is None else []
-        found = [column for column in free if self._has_event_types(column, item)]
-        if not found and self._options.weights:
+
+        unused = self._unused_columns(used) if name is None else []
+        candidates = [column for column in unused if self._has_event_types(column, item)]
+        if not candidates and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
-        return max(found, key=lambda column: column.name_has_any_word(_EVENT_WORDS), default=None)
+        return max(
+            candidates, key=lambda column: column.name_has_any_word(EVENT_WORDS), default=None
+        )
 
     def _has_event_types(self, column: ColumnProfile, item: ColumnProfile) -> bool:
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
-        is_named = column.name_has_any_word(_EVENT_WORDS)
+        is_named = column.name_has_any_word(EVENT_WORDS)
         known = [
-            _default_event_weight(value) != (1, False)
+            default_event_weight(value) != UNKNOWN_EVENT
             or (is_named and value in self._options.weights)
             for value in column.values
         ]
@@ -305,20 +330,35 @@ class RecommenderDrafter(Drafter):
         return any(known) if is_named else bool(is_known.sum() > 0.8 * len(is_known))
 
     def _infer_event_weights(self, event: ColumnProfile, user: ColumnProfile) -> dict[str, float]:
-        given = self._options.weights
-        types = [event.values[at] for at in np.argsort(-event.counts, kind="stable")]
-        usual = {kind: _default_event_weight(kind) for kind in types if kind not in given}
-        weights = {kind: _default_event_weight(kind)[0] for kind in types} | {**given}
+        overrides = self._options.weights
+        types = [event.values[code] for code in np.argsort(-event.counts, kind="stable")]
+        defaults = {kind: default_event_weight(kind) for kind in types}
+        weights = {kind: default.weight for kind, default in defaults.items()} | {**overrides}
         if max(weights[kind] for kind in types) <= 0:
             raise InitError(f"no type of {event.name} exceeds the weight 0; give --weight TYPE=1")
+
+        guessed = [
+            kind for kind in types if kind not in overrides and not defaults[kind].is_understood
+        ]
         for weight in (1, 0):
-            if unknown := [kind for kind in usual if usual[kind] == (weight, False)]:
+            if unknown := [kind for kind in guessed if weights[kind] == weight]:
                 self._notes.append(
-                    f"these unknown types of events got the weight {weight}: {', '.join(unknown)}; give "
-                    "--weight TYPE=NUMBER, with 0 to ignore a type or -1 to hide its item from the user"
+                    Note(
+                        NoteKind.GUESS,
+                        f"these unknown types of events got the weight {weight}: {', '.join(unknown)}; give "
+                        "--weight TYPE=NUMBER, with 0 to ignore a type or -1 to hide its item from the user",
+                        event.name,
+                    )
                 )
-        if absent := [kind for kind in given if kind not in types]:
-            self._notes.append(f"no sampled record has {event.name} {' or '.join(absent)}")
+        if absent := [kind for kind in overrides if kind not in types]:
+            self._notes.append(
+                Note(
+                    NoteKind.GUESS,
+                    f"no sampled record has {event.name} {' or '.join(absent)}",
+                    event.name,
+                )
+            )
+
         self._set_max_unusable(float((user.present & ~event.present).mean()), "event type")
         self._reasons["model.weights"] = f"by {event.name}; other types are skipped"
         return weights
@@ -326,45 +366,55 @@ class RecommenderDrafter(Drafter):
     def _infer_attributes(
         self, visitors: I64, item: ColumnProfile, of: str, used: Sequence[ColumnProfile]
     ) -> list[Feature]:
+        """Return the attributes of the item's feature `of`, and record why the other columns are left out."""
         features = []
-        blanks = set[str]()
+        missing_markers: set[str] = set()
         stock = self._stock_column(used)
         for name, column in self._columns.items():
             if column in used:
                 continue
             is_kept = name in self._kept or column is stock
-            reason = None if is_kept else self._exclusion_reason(column, visitors, item)
-            if reason := "as given" if name in self._dropped else reason:
-                self._excluded.append(ExcludedColumn(name, reason))
+            if name in self._dropped:
+                self._excluded.append(ExcludedColumn(name, Exclusion.DROPPED, "as given"))
                 continue
+            if not is_kept and (excluded := self._check_column(column, visitors, item)):
+                self._excluded.append(excluded)
+                continue
+
             feature = self._attribute(column, item, self._kinds.get(name))
             if column is stock:
-                is_count = column.numbers is not None and not column.values[0].isalpha()
-                kind = self._kinds.get(name, "numeric" if is_count else "categorical")
-                feature = Feature(
-                    infer_attribute(column, kind).entry,
-                    "withdraws the item while it is 0, false or sold out",
-                )
-                recommend = {"item": of, "available": feature.entry["name"], "unavailable": "auto"}
-                self._sections["serve"] = {"recommend": recommend}
+                feature = self._add_stock(column, of)
             entry = feature.entry | {"attribute_of": of}
-            has_names = (
-                entry["kind"] in ("categorical", "multi_valued") and entry.get("separator") != " "
-            )
+            is_text = entry.get("separator") == " "
+            has_names = entry["kind"] in ("categorical", "multi_valued") and not is_text
             if has_names and self._options.online:
                 entry["keep_names"] = True
             features.append(Feature(entry, "as given" if name in self._kept else feature.reason))
-            blanks.update(column.missing_markers if entry["kind"] == "numeric" else ())
-            if entry["kind"] == "numeric" and visitors.max() >= 0 and "date_format" not in entry:
-                # In a log, a price such as "on request" would cost the event.
-                numbers = parse_numbers(pa.array(column.values, pa.string())).values
-                blanks.update(column.values[at] for at in np.flatnonzero(np.isnan(numbers))[:20])
-        self._set_missing(blanks | self._placeholders)
+
+            if entry["kind"] == "numeric":
+                missing_markers.update(column.missing_markers)
+                is_log = visitors.max() >= 0
+                if is_log and "date_format" not in entry:
+                    # Otherwise, a price such as "on request" would make the whole event invalid.
+                    numbers = parse_numbers(pa.array(column.values, pa.string())).values
+                    unparsed = np.flatnonzero(np.isnan(numbers))[:20]
+                    missing_markers.update(column.values[code] for code in unparsed)
+
+        self._set_missing(missing_markers | self._placeholders)
         if self._placeholders:
             self._reasons["missing"] = (
                 f"no user is called {' or '.join(sorted(self._placeholders))}"
             )
         return features
+
+    def _add_stock(self, column: ColumnProfile, of: str) -> Feature:
+        """Let a column decide which items are available, and return its feature."""
+        is_count = column.numbers is not None and not column.values[0].isalpha()
+        kind = self._kinds.get(column.name, "numeric" if is_count else "categorical")
+        entry = infer_attribute(column, kind).entry
+        recommend = {"item": of, "available": entry["name"], "unavailable": "auto"}
+        self._sections["serve"] = {"recommend": recommend}
+        return Feature(entry, "withdraws the item while it is 0, false or sold out")
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         """Return the column for serve.recommend.available. A log's stock is outdated, so it must be given."""
@@ -385,83 +435,44 @@ class RecommenderDrafter(Drafter):
         del item
         return infer_attribute(column, kind)
 
-    def _exclusion_reason(
+    def _check_column(
         self, column: ColumnProfile, visitors: I64, item: ColumnProfile
-    ) -> str | None:
-        if useless := uselessness_reason(column, is_complete=self._sample.is_complete):
+    ) -> ExcludedColumn | None:
+        """Return why a column is not an attribute of the item, or None if it is one."""
+        name = column.name
+        if useless := exclude_if_useless(column, is_complete=self._sample.is_complete):
             return useless
-        whole = _as_strings(column) if column.is_typed_list else column
-        consistency, pairs = _per_item_consistency(whole, item, visitors)
-        problem = time_problem(column, times := self._times.get(column.name), is_complete=False)
-        if times and (consistency < 0.99 or len(date_formats(column)) > 1):
-            return problem or "it is a time, but not the event time"
-        is_in_catalog = bool((visitors[whole.present] < 0).all())
+
+        scalars = _as_strings(column) if column.is_typed_list else column
+        consistency, pairs = _per_item_consistency(scalars, item, visitors)
+        times = self._times.get(name)
+        problem = time_problem(column, times, is_complete=False)
+        if times and (consistency < _CONSISTENT_DATE or len(date_formats(column)) > 1):
+            reason = problem or "it is a time, but not the event time"
+            return ExcludedColumn(name, Exclusion.TIME, reason)
+
+        is_only_in_item_updates = (visitors[scalars.present] < 0).all()
         # If items hardly recur, only the name can tell.
-        is_in_catalog |= column.has_name_in(GROUPS) and pairs < 10
-        if not (is_in_catalog or _is_price(column, item) or consistency > 0.7):
-            if column.name_has_any_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
-                return "its values have no usual weights; give --event and --weight to use it"
-            return f"{NOT_OF_ITEM}, and {problem}" if problem else NOT_OF_ITEM
+        is_named_group = column.has_name_in(GROUPS) and pairs < 10
+        describes_item = (
+            is_only_in_item_updates
+            or is_named_group
+            or _is_price(column, item)
+            or consistency > _CONSISTENT
+        )
+        if not describes_item:
+            if column.name_has_any_word(EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
+                reason = "its values have no usual weights; give --event and --weight to use it"
+                return ExcludedColumn(name, Exclusion.EVENT_TYPE, reason)
+            reason = "it does not describe the item"
+            if problem:
+                reason += f", and {problem}"
+            return ExcludedColumn(name, Exclusion.NOT_OF_ITEM, reason)
+
         is_unique = len(column.values) > 0.9 * len(np.unique(item.codes[column.present]))
         if is_unique and infer_attribute(column, None).entry["kind"] == "categorical":
-            return "it only names the item"
+            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None
-
-
-def id_feature(column: ColumnProfile, role: str) -> Feature:
-    entry = infer_feature(column, kind="categorical").entry
-    entry.pop("in_requests", None)
-    return Feature(entry, f"the {role}, {len(column.values):,} values")
-
-
-def may_be_id(column: ColumnProfile) -> bool:
-    if column.is_typed_list or column.is_nested or len(column.values) < 2:
-        return False
-    if column.numbers is None:
-        return not all(map(_TIME_OF_DAY.fullmatch, column.values[:20]))
-    return not (np.nan_to_num(column.numbers) % 1).any()
-
-
-def best_column_by_name(
-    columns: Sequence[ColumnProfile], groups: Sequence[frozenset[str]]
-) -> ColumnProfile | None:
-    """Return the column with a name such as product, product_id or product_name, preferring IDs to names."""
-
-    def matches_name(column: ColumnProfile, words: frozenset[str]) -> bool:
-        own = [word for word in column.english_words if word not in _QUALIFIERS] or column.words
-        last = own[-1]
-        while own[-1] not in words and len(own) > 1 and own[-1] in ID_ENDINGS | _NAME_ENDINGS:
-            own = own[:-1]
-        return own[-1] in words and (len(own) == 1 or last in ID_ENDINGS or column.numbers is None)
-
-    for words in groups:
-        if found := [column for column in columns if column.words and matches_name(column, words)]:
-            return max(
-                found,
-                key=lambda column: (
-                    not (column.is_stringified_list or column.name_has_any_word(HISTORIES)),
-                    column.english_words[-1] not in _NAME_ENDINGS,
-                    len(column.values),
-                ),
-            )
-    return None
-
-
-def _default_event_weight(event_type: str) -> tuple[int, bool]:
-    """Return the weight that the name of an event type suggests, and whether the name is understood."""
-    words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", event_type).lower())
-
-    def matching_words(known: frozenset[str], prefix: str = "") -> set[str]:
-        pattern = re.compile(f"{prefix}({'|'.join(known)}){_ENDING}")
-        return {*filter(pattern.fullmatch, [*words, "".join(words)])}
-
-    known = _NEUTRAL.union(*(own for _, own in _WEIGHTS))
-    if matching_words(known, "un"):
-        return 0, True
-    weight = next((weight for weight, own in _WEIGHTS if matching_words(own)), None)
-    if weight is None:
-        return 1, False
-    return (weight, True) if weight <= 1 or matching_words(known) >= {*words} else (0, False)
 
 
 def _as_strings(lists: ColumnProfile) -> ColumnProfile:
@@ -483,8 +494,13 @@ def _per_item_consistency(
     """Return how often two visitors of an item have the same value (0 is chance, 1 is always), and the number of pairs."""
     rows = np.random.default_rng(0).permutation(np.flatnonzero(column.present & item.present))
     rows = rows[np.argsort(item.codes[rows], kind="stable")]
-    is_other = (np.diff(visitors[rows]) != 0) | (visitors[rows[1:]] < 0)
-    is_same = (np.diff(column.codes[rows]) == 0)[is_other & (np.diff(item.codes[rows]) == 0)]
+
+    # Each row is paired with the next one. The rows of an item are adjacent, in random order.
+    is_same_item = np.diff(item.codes[rows]) == 0
+    is_other_visitor = (np.diff(visitors[rows]) != 0) | (visitors[rows[1:]] < 0)
+    is_same = (np.diff(column.codes[rows]) == 0)[is_same_item & is_other_visitor]
+
+    # This is a kappa statistic: (agreement - chance) / (1 - chance).
     chance = float(((column.counts / column.counts.sum()) ** 2).sum())
     excess = float(is_same.mean()) - chance if len(is_same) else 0.0
     return excess / (1 - chance or 1), len(is_same)

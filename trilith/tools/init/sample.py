@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -56,14 +57,16 @@ if TYPE_CHECKING:
     Read = Callable[[int], Iterator[EventChunk]]
 
 # The most values (records times columns) that the sample keeps, and the most that sampling parses.
-_KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
-_KEPT_RECORDS, _FILES = 130_000, 12
+_KEPT_VALUES = 3_000_000
+_PARSED_VALUES = 20_000_000
+_KEPT_RECORDS = 130_000
+_FILES = 12
 _LINE_VALUES = 300  # the assumed width of a libsvm line, until its columns are known
 # A file is normally sampled in many short runs of records, so that the sample is representative even of a sorted file.
-#
-# _LONG_RUNS: The number of runs in a file too long to parse whole. It is small, because each run may rescan the file.
-# _SCANNED_BYTES: Text files that are larger than this in total are sampled only near their beginning.
-_LONG_RUNS, _SCANNED_BYTES = 6, 1 << 30
+# A file that is too long to parse whole gets only this many, because each run may rescan the file.
+_LONG_RUNS = 6
+# Text files that are larger than this in total are sampled only near their beginning.
+_SCANNED_BYTES = 1 << 30
 # These formats are told apart by the file's content, whatever its extension.
 _TEXT_FORMATS = ("csv", "tsv", "jsonl")
 
@@ -95,56 +98,81 @@ def sample_data(path: str, options: FormatOptions) -> Sample:
     """Infer the format of the data and sample it. Raises InitError, SourceError or SourceSpecError."""
     if options.format not in (None, *FORMATS):
         raise InitError(f"unknown --format {options.format}; use one of {', '.join(FORMATS)}")
-    if (table := open_table(path)) is not None:
-        names = column_names(table.schema)
-        source = TableSource(table, names)
-        parts = source.partitions()
-        reads: list[Read] = [
-            partial(source.read, partition) for partition in partitions_to_sample(parts, _FILES)
-        ]
-        return _read_sample({"format": "parquet"}, reads, len(parts), len(names), can_count=True)
+    table = open_table(path)
+    if table is None:
+        return _sample_files(path, options)
+
+    names = column_names(table.schema)
+    source = TableSource(table, names)
+    partitions = source.partitions()
+    reads = [partial(source.read, name) for name in partitions_to_sample(partitions, _FILES)]
+    return _read_sample({"format": "parquet"}, reads, len(partitions), len(names), can_count=True)
+
+
+def _sample_files(path: str, options: FormatOptions) -> Sample:
+    """Sample a few of the files, with the format and the columns of the largest among them."""
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
     chosen = [
         by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key), _FILES)
     ]
-    first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
-    settings, names, notes = infer_settings(first, options)
+    largest = max(chosen, key=_size_bytes)
+
+    settings, names, notes = infer_settings(largest, options)
     section = source_section(**settings, path=path)
-    size = sum(file.filesystem.size(file.path) or 0 for file in chosen)
+    size = sum(map(_size_bytes, chosen))
     can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
-    lines = make_reader(section, ReadOptions(["line"], are_final=True))
-    if isinstance(lines, LibsvmReader):
+
+    line_reader = make_reader(section, ReadOptions(["line"], are_final=True))
+    if isinstance(line_reader, LibsvmReader):
         # An index may first occur anywhere, so lines from across the data decide the columns.
-        reads = [partial(lines.read, file) for file in chosen]
+        reads = [partial(line_reader.read, file) for file in chosen]
         sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
-        names = lines.choose_columns(sample.records["line"])
+        names = line_reader.choose_columns(sample.records["line"])
         if not sample.is_complete and {"ids", "entries", "log_entries"}.isdisjoint(names):
             notes.append("the job ignores fields that the sample lacks; add any to its features")
-    if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
-        shown = ", ".join(name or "(unnamed)" for name in unusable)
-        notes.append(f"columns without a unique name are left out: {shown}")
-    names = [name for name in names if name not in unusable]
-    if not names:
-        raise InitError("the file has no named columns; give --no-header or --columns")
-    wanted = list(dict.fromkeys([*names, *hive_partition_values(first.path)]))
+
+    names = _unique_names(names, notes)
+    wanted = list(dict.fromkeys([*names, *hive_partition_values(largest.path)]))
     reader = ConstantColumnsReader(
         make_reader(section, ReadOptions(wanted, are_final=True)), wanted
     )
-    alike = [file for file in chosen if file is first or _has_most_columns(reader, file, names)]
+    alike = [file for file in chosen if file is largest or _has_most_columns(reader, file, names)]
     if others := [file.partition for file in chosen if file not in alike]:
         notes.append(f"files with other columns are not sampled: {', '.join(others)}")
     reads = [partial(reader.read, file) for file in alike]
     sample = _read_sample(settings, reads, len(files), len(wanted), can_count=can_count)
+
     if settings["format"] in ("csv", "tsv"):
-        marks = infer_separators(first, sample.records, section.delimiter)
-        records = to_plain_numbers(sample.records, marks) if marks else sample.records
-        sample = replace(sample, source=settings | marks, records=records)
-    suffix = PurePosixPath(first.path).suffix
-    pattern = (
-        f"**/*{suffix}" if suffix and all(file.path.endswith(suffix) for file in files) else None
-    )
-    return replace(sample, pattern=pattern, notes=[*notes, *sample.notes])
+        separators = infer_separators(largest, sample.records, section.delimiter)
+        records = to_plain_numbers(sample.records, separators) if separators else sample.records
+        sample = replace(sample, source=settings | separators, records=records)
+    return replace(sample, pattern=_glob_pattern(largest, files), notes=[*notes, *sample.notes])
+
+
+def _size_bytes(file: DataFile) -> int:
+    return file.filesystem.size(file.path) or 0
+
+
+def _unique_names(names: Sequence[str], notes: list[str]) -> list[str]:
+    """Return the names that identify one column, and report the others in `notes`. Raises InitError."""
+    unusable = [name for name, count in Counter(names).items() if count > 1 or not name]
+    if unusable:
+        shown = ", ".join(name or "(unnamed)" for name in unusable)
+        notes.append(f"columns without a unique name are left out: {shown}")
+
+    usable = [name for name in names if name not in unusable]
+    if not usable:
+        raise InitError("the file has no named columns; give --no-header or --columns")
+    return usable
+
+
+def _glob_pattern(example: DataFile, files: Sequence[DataFile]) -> str | None:
+    """Return a pattern for the extension of `example`, if all files have it."""
+    suffix = PurePosixPath(example.path).suffix
+    if suffix and all(file.path.endswith(suffix) for file in files):
+        return f"**/*{suffix}"
+    return None
 
 
 def _has_most_columns(reader: Reader, file: DataFile, names: Sequence[str]) -> bool:
@@ -160,7 +188,7 @@ def _data_files(path: str) -> list[DataFile]:
     files = DataFileFinder(path)()
     sizes: Counter[str] = Counter()
     for file in files[:: max(1, len(files) // 100)]:
-        sizes[file.format_suffix] += file.filesystem.size(file.path) or 0
+        sizes[file.format_suffix] += _size_bytes(file)
     kind = sizes.most_common(1)[0][0]
     return [file for file in files if file.format_suffix == kind]
 
@@ -173,7 +201,8 @@ def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
         kind = named
     is_delimited = kind in ("libsvm", "libffm") and (options.delimiter or options.columns)
     if kind not in (None, *_TEXT_FORMATS) and not is_delimited:
-        return {"format": kind}, list(all_columns_reader(file, kind).columns(file)), []
+        return Inferred({"format": kind}, list(all_columns_reader(file, kind).columns(file)), [])
+
     try:
         return infer_text_settings(file, options)
     except LookupError as error:
@@ -185,47 +214,63 @@ def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
 def _read_sample(
     source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_count: bool
 ) -> Sample:
-    kept = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
-    parsed = _PARSED_VALUES // width // max(1, len(reads))
+    """Read an equal share of the sample from each of `reads`. The data has `files` files and `width` columns."""
+    kept_per_file = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
+    parsed_per_file = _PARSED_VALUES // width // max(1, len(reads))
+
     chunks: list[tuple[int, EventChunk]] = []
     failures: dict[int, SourceError] = {}
     is_complete = len(reads) == files
     for number, read in enumerate(reads):
         try:
-            length = count_records(read, default=parsed) if can_count else parsed
+            length = count_records(read, default=parsed_per_file) if can_count else parsed_per_file
         except SourceError as error:
             failures[number] = error
             length = error.offset
-        runs = _LONG_RUNS if length > parsed else max(_LONG_RUNS, kept // SAMPLE_RECORDS)
-        spans = sample_spans(length, runs, -(-kept // runs))
-        is_complete &= length <= kept
+        is_complete &= length <= kept_per_file
         try:
-            for nearby in [[span] for span in spans] if length > parsed else [spans or [(0, 1)]]:
-                chunks.extend((number, chunk) for chunk in _read_spans(read, nearby))
+            for spans in _plan_passes(length, kept_per_file, is_long=length > parsed_per_file):
+                chunks.extend((number, chunk) for chunk in _read_spans(read, spans))
         except SourceError as error:
             failures[number] = error
+
     rejected = [record for _, chunk in chunks for record in chunk.rejected]
     notes = [*map(str, failures.values())]
     for reason, count in Counter(record.reason for record in rejected).items():
         notes.append(f"{count:,} sampled records are invalid: {reason}")
+
     chunks = [pair for pair in chunks if pair[1].columns.num_rows]
     if not chunks:
         if failures:
             raise failures[min(failures)]
         raise InitError("; ".join(["the data has no valid records", *notes]))
-    file_of = np.concatenate([np.full(chunk.columns.num_rows, at) for at, chunk in chunks])
+    file_of = np.concatenate([np.full(chunk.columns.num_rows, file) for file, chunk in chunks])
     records = concat_batches([chunk.columns for _, chunk in chunks])
     return Sample(source, records, file_of, is_complete, notes, rejected)
 
 
+def _plan_passes(length: int, records: int, *, is_long: bool) -> list[list[tuple[int, int]]]:
+    """Return the ranges of offsets for each pass over a file, to sample `records` of its `length` records."""
+    runs = _LONG_RUNS if is_long else max(_LONG_RUNS, records // SAMPLE_RECORDS)
+    spans = sample_spans(length, runs, size=math.ceil(records / runs))
+    if is_long:
+        return [[span] for span in spans]  # each pass skips to its range
+    return [spans or [(0, 1)]]  # even an empty file is read, to report its errors
+
+
 def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventChunk]:
     """Yield the records in ascending ranges of offsets, in one pass over a file."""
+    # Begins and ends alternate, so an offset is inside a range if it has reached an odd number of edges.
     edges = np.ravel(spans)
     stream = read(spans[0][0])
     try:
         for chunk in stream:
             is_inside = edges.searchsorted(chunk.offsets, "right") % 2 == 1
-            invalid = [own for own in chunk.rejected if edges.searchsorted(own.offset, "right") % 2]
+            invalid = [
+                record
+                for record in chunk.rejected
+                if edges.searchsorted(record.offset, "right") % 2
+            ]
             columns = filter_rows(decode_columns(chunk.columns), is_inside)
             yield replace(chunk, columns=columns, rejected=invalid)
             if chunk.span.end >= edges[-1]:

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 # In order of preference. Hive writes \x01.
 _DELIMITERS = ("\t", "::", ";", ",", "|", "\x01")
-_BLOCKS, _CHARS, _ROWS = 16, 1 << 20, 500
+# The inference reads at most this much of a file.
+_BLOCKS = 16
+_CHARS = 1 << 20
+_ROWS = 500
 _NUMBER = re.compile(r"[-+]?[\d.,]*\d([eE][-+]?\d+)?|\d{4}-\d\d-\d\d.*|true|false", re.IGNORECASE)
 _SEPARATED_DIGITS = r"\d[, \x{a0}\x{202f}]\d"
 _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
@@ -42,11 +45,25 @@ _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
 _NAME = re.compile(f"(?i)({'|'.join(ID_WORDS | ITEM_WORDS)}|name|title|url){{1,3}}")
 _DIGITS = re.compile(r"(?i)[\da-f]{8}[\da-f-]*|\d+")  # the part that varies among IDs or times
-# A label, a weight and a tag, and then features after a bar, with or without a namespace.
 # Variants of libsvm lines have named features, commas, several labels or a weighted label.
 _CELLS = re.compile(r"(?m)^(?=.*:\d*\.)[-+\d.]+(:[\d.]+|(,\d+)*)([ \t,])(\w+:[-\d.e]+(\3|\r?$)){3}")
+# Vowpal Wabbit has a label, a weight and a tag, and then features after a bar, with or without a namespace.
 _VW = re.compile(r"(?m)^(-?\d[\d.:]* )+('\S+ ?|\w+(?=\|.* \w+:))?\|(\w\S* +[^\s|]| \S+ [^|\n]+$)")
-Inferred = tuple[dict[str, Any], list[str], list[str]]
+
+
+class Inferred(NamedTuple):
+    """A file's `source` settings, its column names, and messages for the user."""
+
+    settings: dict[str, Any]
+    columns: list[str]
+    notes: list[str]
+
+
+class _FieldCount(NamedTuple):
+    """The share of rows that have the most common number of fields, and that number."""
+
+    share: float
+    width: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,70 +84,97 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
     """
     kind = options.format
     delimiter = options.delimiter
-    columns = options.columns
     text, encoding = _read_first_lines(file, options.encoding)
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
-        return {"format": "jsonl"}, list(JsonLinesReader().columns(file)), []
+        return Inferred({"format": "jsonl"}, list(JsonLinesReader().columns(file)), [])
+
     unreadable = max(len(pattern.findall(text)) for pattern in (_VW, _CELLS))
     if not (kind or delimiter) and unreadable > text.count("\n") / 2:
         raise InitError(
             "Trilith does not read Vowpal Wabbit's format, or libsvm lines other than `1 3:0.5 7:2`; convert the "
             "file to JSON lines, with a member for the label and each feature. If it is delimited text, give --delimiter"
         )
+
     delimiter = delimiter or ("\t" if kind == "tsv" else _infer_delimiter(text))
     settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}
     if delimiter not in ("\t", ","):
         settings["delimiter"] = delimiter
     if encoding != "utf-8":
         settings["encoding"] = encoding
+
     is_quoted = not _has_stray_quotes(text, delimiter)
     rows = _split_rows(text, delimiter, quoted=is_quoted)
     if not is_quoted:
         settings["quote"] = None
     elif _has_multiline_values(text, delimiter):
         settings["newlines_in_values"] = True
-    width = _modal_field_count(rows)[1]
-    lines = [[cell.strip(" \ufeff") for cell in row] for row in rows]
+
+    header = _infer_header(rows, delimiter, options)
+    return header._replace(settings=settings | header.settings)
+
+
+def _infer_header(split_lines: list[list[str]], delimiter: str, options: FormatOptions) -> Inferred:
+    """Infer the settings that name the columns. Raises InitError."""
+    width = _modal_field_count(split_lines).width
+    lines = [[cell.strip(" \ufeff") for cell in row] for row in split_lines]
     rows = [row for row in lines if len(row) == width]
     if not rows:
         raise InitError(f"no line contains the delimiter {delimiter!r}; give another --delimiter")
-    # A spreadsheet pads its title and group headings with empty cells.
-    start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
-    first = rows[start]
-    body = [row for row in rows[start + 1 :] if row != rows[start]]
-    has_header = _is_header(first, body)
-    if not has_header and options.header is not False and (names := _pad_header(lines[0], rows)):
+
+    first, body = _split_first_row(rows, width)
+    looks_like_header = _is_header(first, body)
+    has_header = looks_like_header if options.header is None else options.header
+    may_have_short_header = not looks_like_header and options.header is not False
+
+    settings: dict[str, Any] = {}
+    if may_have_short_header and (names := _pad_header(lines[0], rows)):
         settings["columns"] = names
-    elif (has_header if options.header is None else options.header) is False:
+    elif has_header is False:
         settings |= {"header": False, "columns": _default_column_names([first, *body])}
-    elif columns is None and all(map(_TYPED.fullmatch, first)):
+    elif options.columns is None and all(map(_TYPED.fullmatch, first)):
         settings["typed_header"] = True
         first = [name.partition(":")[0] for name in first]
-    if columns is not None:
-        if len(columns) != width:
-            raise InitError(f"--columns has {len(columns)} names, but records have {width} fields")
-        settings["columns"] = list(columns)
-    note = "the first line is read as a header; if it is a record, give --no-header"
-    is_unsure = has_header is None and options.header is None
-    return settings, settings.get("columns", first), [note] if is_unsure else []
+
+    if options.columns is not None:
+        if len(options.columns) != width:
+            raise InitError(
+                f"--columns has {len(options.columns)} names, but records have {width} fields"
+            )
+        settings["columns"] = list(options.columns)
+
+    notes = []
+    if has_header is None:
+        notes.append("the first line is read as a header; if it is a record, give --no-header")
+    return Inferred(settings, settings.get("columns", first), notes)
+
+
+def _split_first_row(rows: list[list[str]], width: int) -> tuple[list[str], list[list[str]]]:
+    """Return the row that may be the header, and the later rows that do not repeat it."""
+    # A spreadsheet pads its title and group headings with empty cells.
+    filled = [index for index, row in enumerate(rows[:5]) if len(set(row) - {""}) > width / 2]
+    start = min(filled, default=0)
+    return rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
 
 
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
     """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
-    spread = records[:: max(1, len(records) // 2_000)]
-    marked = [name for name in spread.schema.names if _contains(spread[name], _SEPARATED_DIGITS)]
-    spread = spread.select(marked)
+    probes = records[:: max(1, len(records) // 2_000)]
+    marked = [name for name in probes.schema.names if _contains(probes[name], _SEPARATED_DIGITS)]
+    probes = probes.select(marked)
+
+    # The first choice wins a tie. Files with a decimal comma rarely use it as their delimiter.
     english = [{"thousands": ","}]
     others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
     choices = english + others if delimiter == "," else others + english
     best = max(
         [{}, *choices] if marked else [{}],
-        key=lambda marks: sum(map(_is_numeric, _normalize_numbers(spread, marks).columns)),
+        key=lambda marks: sum(map(_is_numeric, _normalize_numbers(probes, marks).columns)),
     )
+
     # A number such as 1.471,75 needs no setting, but it shows how to read 1.152.
-    if best == {"decimal": ","} and any(_contains(c, r"^\d+\.\d{3},\d+$") for c in spread.columns):
+    if best == {"decimal": ","} and any(_contains(c, r"^\d+\.\d{3},\d+$") for c in probes.columns):
         best |= {"thousands": "."}
     try:
         NumberNormalizer(records.schema.names, NumberSeparators(**best)).check(file, records)
@@ -165,15 +209,20 @@ def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
     with TextContent(file, encoding or "utf-8") as content, suppress(BrokenStreamError):
         blocks.extend(islice(content.blocks(), _BLOCKS))
     data = b"".join(blocks)
-    if encoding is None and data[:200].count(0) > len(data[:200]) / 3:
+
+    # In UTF-16, every other byte of an ASCII text is zero.
+    has_many_zeros = data[:200].count(0) > len(data[:200]) / 3
+    if encoding is None and has_many_zeros:
         return _read_first_lines(file, "utf-16-le" if data[0] else "utf-16-be")
+
     read_as = content.encoding
     if encoding is None:
         text = data.decode("utf-8", "replace")
         invalid = text.count("\ufffd")
-        valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-        if invalid > valid:
+        valid_non_ascii = len(text) - len(text.encode("ascii", "ignore")) - invalid
+        if invalid > valid_non_ascii:
             read_as = "latin-1" if "\ufffd" in data.decode("cp1252", "replace") else "cp1252"
+
     text = data[:_CHARS].decode(read_as, "replace")
     end = len(text) if len(data) <= _CHARS else text.rfind("\n") + 1
     return text[:end] or text, encoding or read_as
@@ -214,30 +263,30 @@ def _has_multiline_values(text: str, delimiter: str) -> bool:
     with suppress(csv.Error):
         rows.extend(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True))
     rows = _padded([row for row in rows if row])
-    width = _modal_field_count(rows)[1]
+    width = _modal_field_count(rows).width
     return any(len(row) == width and "\n" in cell for row in rows for cell in row)
 
 
-def _modal_field_count(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
-    """Return the share of rows that have the most common number of fields, and that number."""
+def _modal_field_count(rows: Sequence[Sequence[str]]) -> _FieldCount:
     widths = Counter(len(row) for row in rows if len(row) > 1)
     if not widths:
-        return 0.0, 1
+        return _FieldCount(share=0.0, width=1)
     width, count = widths.most_common(1)[0]
-    return count / len(rows), width
+    return _FieldCount(count / len(rows), width)
 
 
 def _infer_delimiter(text: str) -> str:
-    if " " not in text.lstrip().partition("\n")[0] and not any(
-        delimiter in text for delimiter in _DELIMITERS
-    ):
+    """Return the delimiter that splits the most lines evenly. A space is the last resort."""
+    first_line = text.lstrip().partition("\n")[0]
+    if " " not in first_line and not any(delimiter in text for delimiter in _DELIMITERS):
         return ","  # one column, such as a list of items
+
     for choices in (_DELIMITERS, (" ",)):
-        found = {
+        field_counts = {
             delimiter: _modal_field_count(_split_rows(text, delimiter)) for delimiter in choices
         }
-        best = max(found, key=found.__getitem__)
-        if found[best][0] >= 0.5:
+        best = max(field_counts, key=field_counts.__getitem__)
+        if field_counts[best].share >= 0.5:
             return best
     raise InitError(
         "no delimiter splits the lines into the same number of fields; give --delimiter or --format"
@@ -246,14 +295,20 @@ def _infer_delimiter(text: str) -> str:
 
 def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool | None:
     """Return whether the first row differs in kind from the rows below it, or None without evidence."""
-    verdict: bool | None = any(_NAME.fullmatch(re.sub(r"[\W_]", "", c)) for c in first) or None
+    has_usual_name = any(_NAME.fullmatch(re.sub(r"[\W_]", "", cell)) for cell in first)
     if len(first) == 1 and not all(_NUMBER.fullmatch(row[0]) for row in body):
-        return bool(verdict)
-    for at, cell in enumerate(first):
+        return has_usual_name
+
+    # A word above numbers proves a header. Otherwise, one cell that looks like data refutes it: a
+    # number, or a string that differs from one below it only in its digits.
+    verdict = True if has_usual_name else None
+    for index, cell in enumerate(first):
         if not cell or cell in USUAL:
             continue
-        below = {_DIGITS.sub("0", row[at]): row[at] for row in body if row[at]}
-        are_numbers = below and all(_NUMBER.fullmatch(v) or v in USUAL for v in below.values())
+        below = {_DIGITS.sub("0", row[index]): row[index] for row in body if row[index]}
+        are_numbers = below and all(
+            _NUMBER.fullmatch(value) or value in USUAL for value in below.values()
+        )
         if _NUMBER.fullmatch(cell) or _DIGITS.sub("0", cell) in below:
             verdict = False
         elif are_numbers and cell != "NA" and any(map(str.isalpha, cell)):
@@ -263,7 +318,8 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool | No
 
 def _pad_header(line: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the names of a header that omits a trailing delimiter or R's row names, or else none."""
-    if not len(line) == len({*line} - {""}) == len(rows[0]) - 1:
+    are_distinct_names = len(set(line) - {""}) == len(line)
+    if not are_distinct_names or len(line) != len(rows[0]) - 1:
         return []
     if not any(row[-1] for row in rows):
         return [] if _is_header(line, rows) is False else [*line, "_empty"]
@@ -278,14 +334,18 @@ def _default_column_names(rows: Sequence[Sequence[str]]) -> list[str]:
     numbers = [parse_numbers(pa.array(cells, pa.string())) for cells in zip(*rows, strict=True)]
     if width == 1:
         return ["item"]
+
+    # Criteo has a label, 13 numbers and then hexadecimal IDs.
     if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:
         is_number = [column.unreadable is None or not column.unreadable.any() for column in numbers]
         if all(is_number[:14]) and not any(is_number[14:16]):
             return list(CRITEO_COLUMNS)
+
     if width in (3, 4):
         ratings = numbers[2].values
         is_rating = ((ratings >= 0) & (ratings <= 10) & (ratings % 0.5 == 0)).all()
         has_flag = any(set(column.values) == {0, 1} for column in numbers)
-        if is_rating and not has_flag and (width == 3 or (numbers[3].values > 1e8).all()):
+        has_time_or_nothing = width == 3 or (numbers[3].values > 1e8).all()
+        if is_rating and not has_flag and has_time_or_nothing:
             return list(_RATINGS[:width])
-    return [f"c{at + 1}" for at in range(width)]
+    return [f"c{index + 1}" for index in range(width)]

@@ -1,4 +1,4 @@
-"""Try a drafted job before it is written: read a sample, train on most of it, and score the rest frozen."""
+"""Do a dry run (a trial) of a drafted job: read a sample, train on most of it, and score the rest frozen."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import pyarrow as pa
 from trilith.engine.engine import Engine
 from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.sources.memory import MemorySource
-from trilith.job.data_notes.data_facts import profile_data, read_span
-from trilith.job.data_notes.notes import check_values, merge_warnings
+from trilith.job.data_notes.data_facts import profile_with_notes, read_span
+from trilith.job.data_notes.note import Note, NoteKind, merge_notes
+from trilith.job.data_notes.notes import check_values
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.assembly.event_time import EventTimeSpec
@@ -31,15 +32,24 @@ from trilith.worker.stream.preparation import prepare_batches
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from trilith.base.arrays import F64
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.tools.init.drafter import Draft
+    from trilith.tools.init.sample import Sample
 
 # These limits on the examples, and on their IDs and numbers in total, keep a trial to a few seconds.
-_MOST_EXAMPLES, _MOST_VALUES = 25_000, 3_000_000
-_FEWEST_EXAMPLES, _TRAINED_SHARE = 100, 0.8
+_MOST_EXAMPLES = 25_000
+_MOST_VALUES = 3_000_000
+_FEWEST_EXAMPLES = 100
+_TRAINED_SHARE = 0.8
+# Invalid records are reported from this share on. The report names the features that reject the second share.
+_REPORTED_SHARE = 0.01
+_BLAMED_SHARE = 0.001
+# A log loss below this share of a constant's suggests a leak.
+_SUSPICIOUS_LOSS = 0.2
 # The speed of a job is reported from this many IDs and numbers per example.
 _WIDE = 500
 
@@ -48,7 +58,7 @@ class Trial(NamedTuple):
     """The result of a trial in one sentence, and all warnings about the job."""
 
     summary: str
-    notes: list[str]
+    notes: list[Note]
 
 
 def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -> Trial:
@@ -59,71 +69,89 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     if isinstance(source, FilesSource) and is_sorted and not sample.is_complete:
         job = job.with_source(source.model_copy(update={"order_by": None}))  # it loads all records
     plan = resolve_plan(job)
-    features = plan.examples.features
-    explode = plan.examples.explode
-    most = min(_MOST_EXAMPLES, _MOST_VALUES // features.layout.values_per_example)
-    if explode is not None:
-        most = int(most / max(explode.sizes(sample.records).mean(), 1)) + 1
+
+    most_records = _record_limit(plan, sample)
     records = sample.records
     if draft.label is not None and draft.label.target is not None:
         records = records.filter(pa.array(~np.isnan(draft.label.target)))
-    spread = records.take(np.sort(np.random.default_rng(0).permutation(len(records))[:most]))
-    examples = spread if explode is None else explode.explode(spread).columns
+    random_rows = np.random.default_rng(0).permutation(len(records))[:most_records]
+    examples = records.take(np.sort(random_rows))
+    if plan.examples.explode is not None:
+        examples = plan.examples.explode.explode(examples).columns
+
     # A draft lifts its limit for missing labels or times, which does not excuse other invalid records.
-    limit = None if keep_going else TrainSection().max_unusable
-    lines = UsabilityMonitor(limit)
-    lines.record(len(sample.records) + len(sample.rejected), sample.rejected)
-    lines.check(has_ended=True)
-    notes = [*plan.warnings, *_check_features(features, examples, limit or 1)]
+    max_unusable = None if keep_going else TrainSection().max_unusable
+    usability = UsabilityMonitor(max_unusable)
+    usability.record(len(sample.records) + len(sample.rejected), sample.rejected)
+    usability.check(has_ended=True)
+    notes = [Note(NoteKind.SETTING, warning) for warning in plan.warnings]
+    notes += _check_features(plan.examples.features, examples, max_unusable or 1)
+
     # Records that are not sorted yet would be rejected as too far ahead.
     unlimited = replace(plan, train=replace(plan.train, max_jump_s=None))
     first = None if sample.is_complete else len(sample.records)
-    facts = profile_data(unlimited if is_sorted else plan, first)
+    facts, profile_notes = profile_with_notes(
+        unlimited if is_sorted else plan, first, advises_drop=True
+    )
     if isinstance(facts.rejection, UnusableDataError):
         raise facts.rejection
-    notes += merge_warnings([*check_values(plan.examples, [examples])], facts.notes)
-    notes = [_with_flag(note) for note in notes if not (is_sorted and "source.order_by" in note)]
-    trial = _train_and_score(unlimited, _in_training_order(plan, records)[:most], clock)
-    return Trial(trial.summary, merge_warnings(draft.notes, [*notes, *trial.notes]))
+    value_notes = list(check_values(plan.examples, [examples], advises_drop=True))
+    notes += merge_notes(value_notes, profile_notes)
+    if is_sorted:
+        notes = [note for note in notes if note.kind is not NoteKind.TIME_ORDER]
+
+    trial = _train_and_score(unlimited, _in_training_order(plan, records)[:most_records], clock)
+    return Trial(trial.summary, merge_notes(draft.notes, [*notes, *trial.notes]))
 
 
-def _with_flag(note: str) -> str:
-    column, is_leak, _ = note.partition(" may leak the label")
-    flag = f"leave it out with --drop {shlex.quote(column)}"
-    return note.replace("leave it out", flag) if is_leak else note
+def _record_limit(plan: Plan, sample: Sample) -> int:
+    """Return how many records a trial may use. A record that lists a slate gives several examples."""
+    width = plan.examples.features.layout.values_per_example
+    most_examples = min(_MOST_EXAMPLES, _MOST_VALUES // width)
+    if plan.examples.explode is None:
+        return most_examples
+    slate_size = plan.examples.explode.sizes(sample.records).mean()
+    return int(most_examples / max(slate_size, 1)) + 1
 
 
-def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -> Iterator[str]:
+def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -> Iterator[Note]:
     """Yield warnings about invalid values and IDs that do not recur. Raises InitError if too many are invalid."""
-    reasons = {}
+    reason_by_flag = {}
     invalid = set[int]()
-    unique = []
-    for feature in (own for own in spec.input_features if own.columns):
+    row_id_flags = []
+    for feature in spec.input_features:
+        if not feature.columns:
+            continue
         rows = InputRows(examples, np.zeros(len(examples), np.int64), spec.missing)
         flag = f"--drop {shlex.quote(feature.columns[0])}"
         if isinstance(feature, FidFeature):
             fids = feature.extract(rows, {}).fids
             fids = fids[~is_missing(fids)]
             if len(pa.array(fids).unique()) > max(0.99 * len(fids), _FEWEST_EXAMPLES):
-                unique.append(flag)
+                row_id_flags.append(flag)
         elif isinstance(feature, Numeric | Vector):
             feature.extract(rows)
-        if len(rows.rejections) > 0.001 * rows.size:
-            reasons[flag] = next(iter(rows.rejections.values())).reason
+        if len(rows.rejections) > _BLAMED_SHARE * rows.size:
+            reason_by_flag[flag] = next(iter(rows.rejections.values())).reason
             invalid.update(rows.rejections)
-    if len(invalid) > 0.01 * len(examples):
+
+    if len(invalid) > _REPORTED_SHARE * len(examples):
         problem = (
             f"the job would reject {len(invalid) / len(examples):.0%} of the records: "
-            f"{'; '.join([*reasons.values()][:3])}. Give --kind COLUMN=KIND, or {' '.join(reasons)}"
+            f"{'; '.join([*reason_by_flag.values()][:3])}. Give --kind COLUMN=KIND, or {' '.join(reason_by_flag)}"
         )
         # Like training, tolerate fewer than ten invalid records, unless they are the majority.
         if len(invalid) > min(len(examples) / 2, max(limit * len(examples), 9)):
             raise InitError(problem)
-        yield problem
-    if unique:
+        yield Note(NoteKind.SKIPPED_RECORDS, problem)
+
+    if row_id_flags:
         yield (
-            f"some features hardly ever repeat a value in {len(examples):,} sampled examples, so they "
-            f"teach nothing; unless their values recur in more data, give {' '.join(unique)}"
+            Note(
+                NoteKind.TRIAL,
+                f"some features hardly ever repeat a value in {len(examples):,} sampled examples, so they "
+                f"teach nothing; unless their values recur in more data, give {' '.join(row_id_flags)}",
+            )
         )
 
 
@@ -136,6 +164,7 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
         if features.slate_columns:
             keys = np.unique(features.slate_keys(records), return_inverse=True)[1]
         keys = np.random.default_rng(plan.train.seed).permutation(len(records))[keys]
+
     rows = InputRows(records, np.zeros_like(keys), features.missing)
     times = time.extract(rows) if isinstance(time, EventTimeSpec) else rows.event_ts_us
     order = np.lexsort((keys, times))
@@ -148,23 +177,29 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
     table = pa.Table.from_batches([records])
     has_labels = plan.train.metrics.has_labels
     trained = round(_TRAINED_SHARE * len(table)) if has_labels else len(table)
+
     # A part of the sample may have more than its share of the invalid records.
     engine = Engine(replace(plan, train=replace(plan.train, max_unusable=None)), clock)
-    marks: list[tuple[float, int]] = []
+    marks: list[tuple[float, int]] = []  # the time and the number of examples after each batch
     engine.train(
         MemorySource(table[:trained], table.column_names),
         lambda: marks.append((clock.monotonic_s(), engine.ledger.examples)),
         passes=1,
     )
     summary = f"trained on {engine.ledger.examples:,} examples"
+
     notes = []
-    if (width := plan.examples.features.layout.values_per_example) >= _WIDE and len(marks) > 2:
+    width = plan.examples.features.layout.values_per_example
+    if width >= _WIDE and len(marks) > 2:
         seconds, count = np.subtract(marks[-1], marks[0])  # the first batch loads the kernels
-        notes.append(
+        text = (
             f"an example has about {width:,} inputs, so the trial trained only {count / seconds:,.0f} "
             "examples per second; for more speed, --drop columns"
-            + (", or remove `statistics` from the job" if plan.examples.features.statistics else "")
         )
+        if plan.examples.features.statistics:
+            text += ", or remove `statistics` from the job"
+        notes.append(Note(NoteKind.TRIAL, text))
+
     if not has_labels:  # a recommender predicts each event before it trains on it
         return Trial(f"{summary}. {assess_job_quality(engine.ledger.metrics).text}", notes)
     held_out = replace(plan, source=MemorySource(table[trained:], table.column_names))
@@ -172,8 +207,8 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
     return Trial(f"{summary}; {score.summary}", notes + score.notes)
 
 
-def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
-    """Compare a model with the mean of its training labels, on the records of a plan."""
+def _predict_frozen(engine: Engine, plan: Plan, records: int) -> F64:
+    """Return [3, examples]: the labels, predictions and weights of a plan's records."""
     stream = read_span(plan, plan.source.partitions()[0], 0, records)
     parts = [np.empty((3, 0))]
     for prepared in prepare_batches(stream, plan.examples, engine.clock):
@@ -182,27 +217,46 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
             scores = engine.predictor.predict_examples(batch, slates).probabilities
             weights = np.ones(batch.size) if batch.weights is None else batch.weights
             parts.append(np.array([batch.labels, scores, weights], np.float64))
-    labels, scores, weights = np.hstack(parts)
+    return np.hstack(parts)
+
+
+def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
+    """Compare a model with the mean of its training labels, on the records of a plan."""
+    labels, scores, weights = _predict_frozen(engine, plan, records)
     if np.count_nonzero(weights) < _FEWEST_EXAMPLES:
         return Trial("too few remain for a test", [])
-    both = np.array([scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)])
+
+    # Row 0 is the model, and row 1 is the constant.
+    predictions = np.array(
+        [scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)]
+    )
     name = "mean squared error"
-    losses = (both - labels) ** 2
-    if not plan.examples.label.loss.of_numbers:
-        both = both.clip(1e-7, 1 - 1e-7)
+    losses = (predictions - labels) ** 2
+    is_binary = not plan.examples.label.loss.of_numbers
+    if is_binary:
+        predictions = predictions.clip(1e-7, 1 - 1e-7)
         name = "log loss"
-        losses = -labels * np.log(both) - (1 - labels) * np.log1p(-both)
+        losses = -labels * np.log(predictions) - (1 - labels) * np.log1p(-predictions)
     losses *= weights / weights.mean()
     loss, constant = losses.mean(axis=1)
-    margin = 2 * np.std(losses[0] - losses[1]) / np.sqrt(len(labels))
+    margin = 2 * np.std(losses[0] - losses[1]) / np.sqrt(len(labels))  # two standard errors
+
     notes = []
     if loss > constant - margin:
         rating = "worse than" if loss > constant + margin else "not clearly better than"
         notes.append(
-            f"the trial's model is {rating} a constant; more records may help, but check the guesses "
-            "above, which --label, --time, --keep and --kind correct"
+            Note(
+                NoteKind.TRIAL,
+                f"the trial's model is {rating} a constant; more records may help, but check the guesses "
+                "above, which --label, --time, --keep and --kind correct",
+            )
         )
-    elif loss < 0.2 * constant and name == "log loss":
-        notes.append("the trial's model is nearly perfect; --drop columns that requests will lack")
+    elif is_binary and loss < _SUSPICIOUS_LOSS * constant:
+        notes.append(
+            Note(
+                NoteKind.TRIAL,
+                "the trial's model is nearly perfect; --drop columns that requests will lack",
+            )
+        )
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
     return Trial(summary, notes)

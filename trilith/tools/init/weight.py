@@ -42,9 +42,12 @@ def counts_examples(column: ColumnProfile, label: Label, others: Iterable[Column
     weights = column.numbers[used]
     if len(np.unique(labels)) < 2:
         return False
+
     if not label.is_binary:
         # Labels with few decimals give integers by chance, also with the weights of other rows.
         return are_rates(labels, weights) and not are_rates(labels, weights + 1)
+
+    # Number the distinct combinations of feature values. Renumbering after each column prevents an overflow.
     cells = np.zeros(len(labels), np.int64)
     for other in others:
         keys = cells * (len(other.values) + 1) + other.codes[used] + 1
