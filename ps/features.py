@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 # A fid's slot is in the bits above these.
 _SLOT_BITS = 48
+_IDENTITY_MASK = (1 << _SLOT_BITS) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +73,18 @@ def prefix_feature_names(
 
 def resolve_slot(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
     """Return a feature's slot and table, searching only `table` if given. Raises SpecError if none."""
-    found = {feature.name: feature for feature in features or () if table in (None, feature.table)}
-    known = ", ".join(feature.name for feature in found.values() if feature.slot is not None)
-    feature = found.get(name)
+    by_name = {
+        feature.name: feature for feature in features or () if table in (None, feature.table)
+    }
+    choices = ", ".join(feature.name for feature in by_name.values() if feature.slot is not None)
+    feature = by_name.get(name)
     if feature is None or feature.slot is None or feature.table is None:
         why = (
             "is a dense input, which has no embeddings"
             if feature is not None
             else "is not a feature"
         )
-        raise SpecError(f"{name!r} {why}; give a slot number or one of: {known or 'none'}")
+        raise SpecError(f"{name!r} {why}; give a slot number or one of: {choices or 'none'}")
     return feature.slot, feature.table
 
 
@@ -90,7 +93,7 @@ def resolve_fid(
 ) -> tuple[int, str]:
     """Rewrite a feature ID to use the named feature's slot. Return the ID and its table, or raise SpecError."""
     slot, table = resolve_slot(features, name, table)
-    return slot << _SLOT_BITS | fid & (1 << _SLOT_BITS) - 1, table
+    return (slot << _SLOT_BITS) | (fid & _IDENTITY_MASK), table
 
 
 def renamed_features(stored: Features, job: Features) -> dict[str, str]:
@@ -98,26 +101,43 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
 
     A feature counts as renamed if it is new to the store and has the slot and settings of a removed feature.
     """
-    names = {feature.name for feature in job if feature.in_use}
-    known = {feature.name for feature in stored}
-    gone = [
-        feature
-        for feature in stored
-        if feature.reset_name is not None and feature.name not in names
-    ]
-    found: dict[str, str] = {}
-    for feature in job:
-        if not feature.in_use or feature.name in known:
+    stored_names = {feature.name for feature in stored}
+    removed = _removed_with_rows(stored, job)
+
+    old_names: dict[str, str] = {}
+    for feature in _in_use(job):
+        if feature.name in stored_names:
             continue
-        for before in gone:
-            if (
-                before.reset_name == feature.reset_name
-                and before.name not in found.values()
-                and not _describe_difference(before, feature, {})
-            ):
-                found[feature.name] = before.name
+        for old in removed:
+            is_candidate = (
+                old.reset_name == feature.reset_name and old.name not in old_names.values()
+            )
+            if is_candidate and not _describe_difference(old, feature, {}):
+                old_names[feature.name] = old.name
                 break
-    return found
+    return old_names
+
+
+def _in_use(features: Features) -> list[FeatureDescription]:
+    return [feature for feature in features if feature.in_use]
+
+
+def _names_in_use(features: Features) -> set[str]:
+    return {feature.name for feature in features if feature.in_use}
+
+
+def _removed_with_rows(stored: Features, job: Features) -> list[FeatureDescription]:
+    """Return the stored features that have embeddings, and whose names the job does not use."""
+    job_names = _names_in_use(job)
+    return [old for old in stored if old.reset_name is not None and old.name not in job_names]
+
+
+def _vacated_slots(stored: Features, job: Features) -> dict[str | None, FeatureDescription]:
+    """Map each slot (TABLE.SLOT) that holds only a removed feature's embeddings to that feature."""
+    job_names = _names_in_use(job)
+    kept_slots = {old.reset_name for old in stored if old.name in job_names}
+    removed = _removed_with_rows(stored, job)
+    return {old.reset_name: old for old in removed if old.reset_name not in kept_slots}
 
 
 def feature_differences(
@@ -125,36 +145,32 @@ def feature_differences(
 ) -> dict[str, str]:
     """Map each feature that cannot use its stored weights to the reason, skipping features named in `reset`."""
     renamed = renamed_features(stored, job)
-    before = {feature.name: feature for feature in stored}
-    names = {feature.name for feature in job if feature.in_use}
-    owners = {
-        feature.reset_name: feature
-        for feature in stored
-        if feature.reset_name is not None and feature.name not in names
-    }
-    shared = {feature.reset_name for feature in stored if feature.name in names}
-    found: dict[str, str] = {}
+    stored_by_name = {feature.name: feature for feature in stored}
+    vacated = _vacated_slots(stored, job)
+
+    reasons: dict[str, str] = {}
     changed: set[str] = set()
     # Check crosses last, because a cross has changed if any of its members has.
-    for feature in sorted(
-        (feature for feature in job if feature.in_use), key=lambda feature: bool(feature.members)
-    ):
-        known = before.get(renamed.get(feature.name, feature.name))
-        how = ""
-        if known is not None:
-            how = _describe_difference(known, feature, renamed)
-            members = [name for name in feature.members if name in changed]
-            if not how and members:
-                how = f"is a {feature.kind} of {', '.join(members)}, which changed"
-        elif feature.reset_name in owners and feature.reset_name not in shared:
-            how = f"has slot {feature.slot}, which holds the embeddings of {owners[feature.reset_name].name}"
-            known = owners[feature.reset_name]
-        if not how:
+    for feature in sorted(_in_use(job), key=lambda feature: bool(feature.members)):
+        old = stored_by_name.get(renamed.get(feature.name, feature.name))
+        if old is not None:
+            reason = _describe_difference(old, feature, renamed)
+            changed_members = [name for name in feature.members if name in changed]
+            if changed_members and not reason:
+                reason = f"is a {feature.kind} of {', '.join(changed_members)}, which changed"
+        elif feature.reset_name in vacated:
+            old = vacated[feature.reset_name]
+            reason = f"has slot {feature.slot}, which holds the embeddings of {old.name}"
+        else:
             continue
-        changed.add(feature.name)
-        if not (feature.is_reset(reset) or (known is not None and known.is_reset(reset))):
-            found[feature.name] = how
-    return {feature.name: found[feature.name] for feature in job if feature.name in found}
+
+        if reason:
+            changed.add(feature.name)
+            if not (feature.is_reset(reset) or old.is_reset(reset)):
+                reasons[feature.name] = reason
+
+    # Report the features in the job's order.
+    return {feature.name: reasons[feature.name] for feature in job if feature.name in reasons}
 
 
 def describe_changes(
@@ -165,43 +181,68 @@ def describe_changes(
     file_order: The feature names in the order of the job file.
     """
     renamed = renamed_features(stored, job)
-    before = {feature.name: feature for feature in stored}
-    in_use = {feature.name for feature in stored if feature.in_use}
-    kept = [feature.name for feature in stored if feature.in_use and feature.name in file_order]
-    listed = [name for name in file_order if name in in_use]
+    lines = _describe_reordering(stored, file_order)
+    lines += _describe_additions(stored, job, renamed, reset)
+    for name, old_name in renamed.items():
+        lines.append(f"feature renamed: {old_name} is now {name}, and keeps its embeddings")
+    return lines + _describe_removals(stored, job, renamed, reset)
+
+
+def _describe_reordering(stored: Features, file_order: Sequence[str]) -> list[str]:
+    old_order = [feature.name for feature in _in_use(stored) if feature.name in file_order]
+    new_order = [name for name in file_order if name in old_order]
+    if new_order == old_order:
+        return []
+    return [
+        f"features reordered: {', '.join(new_order)}; this has no effect, as they are stored by name"
+    ]
+
+
+def _describe_additions(
+    stored: Features, job: Features, renamed: Mapping[str, str], reset: Collection[str]
+) -> list[str]:
+    """Describe the new features, and those that return to embeddings that the store has kept."""
+    stored_names = {feature.name for feature in stored}
+    continued = _names_in_use(stored) | renamed.keys()
+    added = []
+    restored = []
+    for feature in _in_use(job):
+        if feature.name in continued:
+            continue
+        if feature.name in stored_names and not feature.is_reset(reset):
+            restored.append(feature)
+        else:
+            added.append(feature)
+
     lines = []
-    if kept != listed:
+    if added:
         lines.append(
-            f"features reordered: {', '.join(listed)}; this has no effect, as they are stored by name"
+            f"features added: {_format_features(added)}; the other features keep their weights"
         )
-    known = in_use | renamed.keys()
-    added = [feature for feature in job if feature.in_use and feature.name not in known]
-    new = [feature for feature in added if feature.name not in before or feature.is_reset(reset)]
-    back = [feature for feature in added if feature.name in before and not feature.is_reset(reset)]
-    if new:
+    if restored:
         lines.append(
-            f"features added: {_format_features(new)}; the other features keep their weights"
+            f"features restored: {_format_features(restored)}, with their earlier embeddings"
         )
-    if back:
-        lines.append(f"features restored: {_format_features(back)}, with their earlier embeddings")
-    for name, old in renamed.items():
-        lines.append(f"feature renamed: {old} is now {name}, and keeps its embeddings")
-    names = {feature.name for feature in job if feature.in_use} | set(renamed.values())
-    gone = [feature for feature in stored if feature.in_use and feature.name not in names]
-    if gone:
-        used = {None, *(feature.reset_name for feature in job if feature.in_use)}
-        rows = [
-            feature.reset_name or ""
-            for feature in gone
-            if feature.reset_name not in used and not feature.is_reset(reset)
-        ]
-        kept_rows = (
-            f"; their embeddings are kept until you drop them (--reset {' --reset '.join(rows)})"
-            if rows
-            else ""
-        )
-        lines.append(f"features removed: {', '.join(feature.name for feature in gone)}{kept_rows}")
     return lines
+
+
+def _describe_removals(
+    stored: Features, job: Features, renamed: Mapping[str, str], reset: Collection[str]
+) -> list[str]:
+    """Describe the removed features, and how to drop the embeddings that no feature uses any more."""
+    continued = _names_in_use(job) | set(renamed.values())
+    removed = [feature for feature in _in_use(stored) if feature.name not in continued]
+    if not removed:
+        return []
+
+    used_slots = {feature.reset_name for feature in _in_use(job)}
+    kept_slots = [feature.reset_name for feature in removed if not feature.is_reset(reset)]
+    flags = [f"--reset {slot}" for slot in kept_slots if slot and slot not in used_slots]
+
+    line = f"features removed: {', '.join(feature.name for feature in removed)}"
+    if flags:
+        line += f"; their embeddings are kept until you drop them ({' '.join(flags)})"
+    return [line]
 
 
 def removed_stored_features(
@@ -229,8 +270,11 @@ def _describe_difference(
     """Describe how a feature differs between the checkpoint store and the job, or return "" if it does not."""
     if stored.kind != job.kind:
         return f"kind is {job.kind} in the job, {stored.kind} in the store"
-    before = dict(stored.settings)
-    pairs = [(key, value, before[key]) for key, value in job.settings if key in before]
+
+    stored_settings = dict(stored.settings)
+    pairs = [
+        (key, value, stored_settings[key]) for key, value in job.settings if key in stored_settings
+    ]
     members = tuple(renamed.get(name, name) for name in job.members)
     pairs.append(("of", ", ".join(members), ", ".join(stored.members)))
     pairs += [

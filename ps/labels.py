@@ -17,6 +17,8 @@ _STATISTICS = "labels."
 _BINARY_LOSSES = ("logistic", "fake_negative_weighted", "fake_negative_calibration")
 _NUMERIC_LOSSES = ("weighted_logistic", "poisson", "squared")
 _ANY_LOSS = "|".join(_BINARY_LOSSES + _NUMERIC_LOSSES)
+# One label in the name of a statistics variable: NAME:LOSS, and then the chain of labels that it is conditional on.
+# For example, "labels.click:logistic,buy:logistic:click" has two entries, and `buy` is conditional on `click`.
 _ENTRY = re.compile(rf"(?P<name>.+?):(?P<loss>{_ANY_LOSS})(:(?P<conditions>[^,]+))?(,|$)")
 
 
@@ -64,9 +66,10 @@ def parse_statistics_variable(variable: str) -> dict[str, LabelTarget]:
     labels = {}
     for entry in _ENTRY.finditer(variable.removeprefix(_STATISTICS)):
         conditions = entry["conditions"] or ""
+        given = conditions.split(":")[0] or None
         labels[entry["name"]] = LabelTarget(
-            None, None, entry["loss"], conditions.split(":")[0] or None
+            column=None, positive_if=None, loss=entry["loss"], given=given
         )
 
-    has_conditions = all(target.given in (None, *labels) for target in labels.values())
-    return labels if len(labels) > 1 and has_conditions else {}
+    are_conditions_known = all(target.given in (None, *labels) for target in labels.values())
+    return labels if len(labels) > 1 and are_conditions_known else {}

@@ -38,9 +38,10 @@ VERSION = 2
 PIECE_BYTES = 16 << 20
 
 _PRELUDE = struct.Struct("<4sHHIQ")
-# The flags of a block with a partial optimizer state, with a count of examples, and without its layers. Releases reject
-# unknown flags.
-_PARTIAL, _COUNTED, _LACKS_LAYERS = 1, 2, 4
+# The flags of a block. Releases reject unknown flags.
+_PARTIAL = 1  # a dense variable has only a part of its optimizer state
+_COUNTED = 2  # the header ends with a count of examples
+_LACKS_LAYERS = 4  # see Block.lacks_layers
 _ALL_FLAGS = _PARTIAL | _COUNTED | _LACKS_LAYERS
 _CHECKSUM_BYTES = 16
 _ALIGNMENT = 8
@@ -77,6 +78,7 @@ def iter_encoded_chunks(block: Block) -> Iterator[bytes | memoryview]:
     )
     checksum.update(head)
     yield head
+
     for array in arrays:
         for part in (_byte_view(array), padding_bytes(array.nbytes)):
             if len(part) > 0:
@@ -106,6 +108,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             _to_little_endian(delta.state, _F32),
             _to_little_endian(delta.removed, _U64),
         ]
+
     dense = []
     flags = _block_flags(block)
     for name, variable in sorted(block.dense.items()):
@@ -117,6 +120,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
         ]
         if variable.indexes is not None:
             arrays.append(_to_little_endian(variable.indexes, _U32))
+
     filters = []
     for name, change in sorted(block.filters.items()):
         filters.append(
@@ -132,6 +136,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             ]
         )
         arrays += [_to_little_endian(change.lines, _U32), _to_little_endian(change.cells, _BYTE)]
+
     counters = [
         [name, t.rows_admitted, t.rows_expired, t.rows_evicted, t.occurrences_refused]
         for name, t in sorted(block.counters.items())
@@ -206,14 +211,18 @@ class _BodyReader:
     at: int = 0
 
     def read_array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
-        return self.column(dtype, n := math.prod(shape))(0, n).reshape(shape)
+        size = math.prod(shape)
+        read_elements = self.column(dtype, size)
+        return read_elements(0, size).reshape(shape)
 
     def column(
         self, dtype: np.dtype[Any], n: int, *shape: int
     ) -> Callable[[int, int], npt.NDArray[Any]]:
         """Skip an array of n rows, and return a function that reads up to `count` rows from row `first`."""
-        at, row_bytes = self.begin + self.at, math.prod(shape) * dtype.itemsize
-        if (size := n * row_bytes) > self.size - self.at:
+        offset = self.begin + self.at
+        row_bytes = math.prod(shape) * dtype.itemsize
+        size = n * row_bytes
+        if size > self.size - self.at:
             raise _header_error(
                 f"an array of {size} bytes at offset {self.at} overruns the body of {self.size} bytes"
             )
@@ -221,9 +230,8 @@ class _BodyReader:
 
         def read_rows(first: int, count: int) -> npt.NDArray[Any]:
             count = min(count, n - first)
-            data = (
-                self.read(at + first * row_bytes, count * row_bytes) if count * row_bytes else b""
-            )
+            size_bytes = count * row_bytes
+            data = self.read(offset + first * row_bytes, size_bytes) if size_bytes else b""
             return np.frombuffer(data, dtype).reshape(count, *shape)
 
         return read_rows
@@ -256,14 +264,16 @@ def _verify_envelope(read: Read, size: int) -> tuple[bytes | memoryview, int, in
             f"block has format version {version} (flags {flags}), but this release reads version "
             f"{VERSION} (flags 0 to {_ALL_FLAGS}); use the release that wrote it"
         )
+
     body_at = padded_size(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if size != expected:
         raise CorruptBlockError(f"block has {size} bytes, but its header declares {expected}")
-    found, stored = compute_and_read_checksum(read, size)
-    if found != stored:
+
+    computed, stored = compute_and_read_checksum(read, size)
+    if computed != stored:
         raise CorruptBlockError(
-            f"block of {size} bytes has checksum {found.hex()}, expected {stored.hex()}"
+            f"block of {size} bytes has checksum {computed.hex()}, expected {stored.hex()}"
         )
     return read(_PRELUDE.size, header_bytes), body_at, flags
 
@@ -318,22 +328,34 @@ def _read_table(entry: FieldReader, body: _BodyReader) -> TableDelta:
     width = entry.read_int(most=_MAX_WIDTH)
     state_width = entry.read_int(most=_MAX_WIDTH)
     removed = entry.read_int(most=_MAX_ROWS)
-    fids, seen_s = body.column(_U64, rows), body.column(_U32, rows)
-    weights, state = body.column(_F32, rows, width), body.column(_F32, rows, state_width)
-    gone = body.column(_U64, removed)
 
-    def read_piece(at: int, n: int, removals: npt.NDArray[Any]) -> TableDelta:
-        return TableDelta(fids(at, n), seen_s(at, n), weights(at, n), state(at, n), removals)
+    # Each of these functions reads a range of one column, given its first row and a count.
+    fids = body.column(_U64, rows)
+    seen_s = body.column(_U32, rows)
+    weights = body.column(_F32, rows, width)
+    state = body.column(_F32, rows, state_width)
+    removed_fids = body.column(_U64, removed)
+
+    def read_piece(first: int, row_count: int, removal_count: int) -> TableDelta:
+        removals = removed_fids(first if removal_count else 0, removal_count)
+        row_range = (first if row_count else 0, row_count)
+        return TableDelta(
+            fids(*row_range), seen_s(*row_range), weights(*row_range), state(*row_range), removals
+        )
 
     def iter_pieces() -> Iterator[TableDelta]:
-        step = PIECE_BYTES // (12 + 4 * (width + state_width)) + 1
-        yield from (read_piece(0, 0, gone(at, step)) for at in range(0, removed or 1, step))
-        yield from (read_piece(at, step, gone(0, 0)) for at in range(0, rows, step))
+        row_bytes = _U64.itemsize + _U32.itemsize + _F32.itemsize * (width + state_width)
+        step = PIECE_BYTES // row_bytes + 1
+        # Even an unchanged table yields one piece, which shows its row shape.
+        for first in range(0, max(removed, 1), step):
+            yield read_piece(first, row_count=0, removal_count=step)
+        for first in range(0, rows, step):
+            yield read_piece(first, row_count=step, removal_count=0)
 
     if body.skipped is None:
-        return read_piece(0, rows, gone(0, removed))
+        return read_piece(0, row_count=rows, removal_count=removed)
     body.skipped.append(iter_pieces())
-    return read_piece(0, 0, gone(0, 0))
+    return read_piece(0, row_count=0, removal_count=0)
 
 
 def _read_dense(entry: FieldReader, body: _BodyReader, flags: int) -> DenseDelta:
@@ -341,24 +363,27 @@ def _read_dense(entry: FieldReader, body: _BodyReader, flags: int) -> DenseDelta
     shape = [extents.read_int(least=1) for _ in range(extents.length)]
     if len(shape) > _MAX_RANK:
         raise _header_error(f"a dense variable has too many dimensions ({len(shape)})")
+
     weights = body.read_array(_F32, *shape)
-    state = body.read_array(_F32, n := entry.read_int(most=_MAX_ROWS))
-    return DenseDelta(
-        weights, state, body.read_array(_U32, n) if flags & _PARTIAL and entry.read_bool() else None
-    )
+    state_size = entry.read_int(most=_MAX_ROWS)
+    state = body.read_array(_F32, state_size)
+    has_indexes = flags & _PARTIAL and entry.read_bool()
+    indexes = body.read_array(_U32, state_size) if has_indexes else None
+    return DenseDelta(weights, state, indexes)
 
 
 def _read_filter(entry: FieldReader, body: _BodyReader) -> FilterDelta:
-    return FilterDelta(
-        wide=entry.read_bool(),
-        total_lines=entry.read_int(),
-        period=entry.read_signed(),
-        keys=entry.read_signed(),
-        period_start_s=entry.read_signed(),
-        now_s=entry.read_signed(),
-        lines=body.read_array(_U32, n := entry.read_int(most=_MAX_ROWS)),
-        cells=body.read_array(_BYTE, n, _FILTER_LINE_BYTES),
-    )
+    wide = entry.read_bool()
+    total_lines = entry.read_int()
+    period = entry.read_signed()
+    keys = entry.read_signed()
+    period_start_s = entry.read_signed()
+    now_s = entry.read_signed()
+    line_count = entry.read_int(most=_MAX_ROWS)
+
+    lines = body.read_array(_U32, line_count)
+    cells = body.read_array(_BYTE, line_count, _FILTER_LINE_BYTES)
+    return FilterDelta(wide, total_lines, period, keys, period_start_s, now_s, lines, cells)
 
 
 def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:

@@ -19,13 +19,13 @@ _MOST = (1 << 63) - 1
 class FieldReader:
     """A reader of one list's fields in order. Its methods raise CorruptFileError for invalid fields."""
 
-    def __init__(self, name: str, found: object, what: str, length: int | None = None) -> None:
+    def __init__(self, name: str, value: object, what: str, length: int | None = None) -> None:
         self._name = name
         self._what = what
-        if not isinstance(found, list) or (length is not None and len(found) != length):
+        if not isinstance(value, list) or (length is not None and len(value) != length):
             raise self.corruption_error(f"is not a list{'' if length is None else f' of {length}'}")
-        self._remaining = iter(found)
-        self.length = len(found)
+        self._remaining = iter(value)
+        self.length = len(value)
 
     def corruption_error(self, how: str) -> CorruptFileError:
         """Build a CorruptFileError about this list. `how` describes the problem, such as "has no shards"."""
@@ -41,21 +41,21 @@ class FieldReader:
         return self._take_typed(bool, "true or false")
 
     def read_optional_str(self) -> str | None:
-        found = self.read_field()
-        return None if found is None else FieldReader(self._name, [found], self._what).read_str()
+        value = self.read_field()
+        return None if value is None else FieldReader(self._name, [value], self._what).read_str()
 
     def read_int(self, least: int = 0, most: int = _MOST) -> int:
         """Read an integer between `least` and `most`, inclusive."""
-        found = self.read_field()
-        if type(found) is not int or not least <= found <= most:
+        value = self.read_field()
+        if type(value) is not int or not least <= value <= most:
             raise self.corruption_error(
-                f"has a field with value {found!r:.40}, expected an integer from {least} to {most}"
+                f"has a field with value {value!r:.40}, expected an integer from {least} to {most}"
             )
-        return found
+        return value
 
     def read_optional_int(self) -> int | None:
-        found = self.read_field()
-        return None if found is None else FieldReader(self._name, [found], self._what).read_int()
+        value = self.read_field()
+        return None if value is None else FieldReader(self._name, [value], self._what).read_int()
 
     def read_signed(self) -> int:
         return self.read_int(least=_LEAST)
@@ -65,8 +65,8 @@ class FieldReader:
         return self.read_signed()
 
     def read_optional_time_us(self) -> int | None:
-        found = self.read_field()
-        return None if found is None else FieldReader(self._name, [found], self._what).read_signed()
+        value = self.read_field()
+        return None if value is None else FieldReader(self._name, [value], self._what).read_signed()
 
     def read_cursor(self) -> Cursor:
         """Read the next two fields, a model version and a fencing token, as a Cursor."""
@@ -74,15 +74,15 @@ class FieldReader:
 
     def read_optional_cursor(self) -> Cursor | None:
         """Read a [model version, fencing token] pair as a Cursor, or return None if the field is null."""
-        found = self.read_field()
-        return None if found is None else FieldReader(self._name, found, "cursor", 2).read_cursor()
+        value = self.read_field()
+        return None if value is None else FieldReader(self._name, value, "cursor", 2).read_cursor()
 
     def read_nested(self, what: str, length: int | None = None) -> FieldReader:
         return FieldReader(self._name, self.read_field(), what, length)
 
     def read_optional_nested(self, what: str) -> FieldReader | None:
-        found = self.read_field()
-        return None if found is None else FieldReader(self._name, found, what)
+        value = self.read_field()
+        return None if value is None else FieldReader(self._name, value, what)
 
     def read_entries(self, what: str, length: int | None) -> Iterator[FieldReader]:
         """Read a list of lists, each of which must have `length` fields unless that is None."""
@@ -117,9 +117,9 @@ class FieldReader:
             raise self.corruption_error(f"ends after only {self.length} fields") from None
 
     def _take_typed(self, kind: type[T], expected: str) -> T:
-        found = self.read_field()
-        if not isinstance(found, kind):
+        value = self.read_field()
+        if not isinstance(value, kind):
             raise self.corruption_error(
-                f"has a field of type {type(found).__name__}, expected {expected}"
+                f"has a field of type {type(value).__name__}, expected {expected}"
             )
-        return found
+        return value

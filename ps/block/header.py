@@ -43,6 +43,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         return block_header(block)
     if block.previous_cursor != before.cursor:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
+
     # Merged blocks keep their earliest ingest_us, from which staleness is measured. A base snapshot takes `block`'s.
     read_us = (None if before.base else before.ingest_us, block.ingest_us)
     filters = {**before.filters}
@@ -79,8 +80,9 @@ def merge_dense_deltas(
             state[new.indexes] = new.state
             merged[name] = DenseDelta(new.weights, state)
         else:
-            indexes, at = np.unique(np.append(new.indexes, old.indexes), return_index=True)
-            merged[name] = DenseDelta(new.weights, np.append(new.state, old.state)[at], indexes)
+            # np.unique() returns each index's first occurrence, so the newer value wins.
+            indexes, first = np.unique(np.append(new.indexes, old.indexes), return_index=True)
+            merged[name] = DenseDelta(new.weights, np.append(new.state, old.state)[first], indexes)
     return merged
 
 
@@ -108,6 +110,7 @@ def merge_filter_deltas(
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:
         return _drop_expired_counts(change) if counting_only else change
+
     kept = ~np.isin(before.lines, change.lines, assume_unique=True)
     lines = np.concatenate([before.lines[kept], change.lines])
     order = np.argsort(lines, kind="stable")
@@ -121,7 +124,7 @@ def merge_filter_deltas(
 
 def _drop_expired_counts(change: FilterDelta) -> FilterDelta:
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
-    counting = (periods > 0) & (periods >= change.period - 1)
-    if counting.all():
+    is_unexpired = (periods > 0) & (periods >= change.period - 1)
+    if is_unexpired.all():
         return change
-    return replace(change, lines=change.lines[counting], cells=change.cells[counting])
+    return replace(change, lines=change.lines[is_unexpired], cells=change.cells[is_unexpired])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import BlockError, BlockGapError, ForeignBlockError, SpecError
 
@@ -43,6 +43,11 @@ def payload_bytes(block: Block) -> int:
     return total
 
 
+class _Entry(NamedTuple):
+    block: Block
+    size_bytes: int
+
+
 class BlockLog:
     """A thread-safe log of one shard's latest model updates, in version order.
 
@@ -59,7 +64,7 @@ class BlockLog:
         self._max_bytes = max_bytes
         self._max_blocks = max_blocks
         self._changed = threading.Condition()
-        self._blocks: deque[tuple[Block, int]] = deque()  # each with its size
+        self._blocks: deque[_Entry] = deque()
         # The approximate memory use of the model updates in the log, in bytes.
         self.size_bytes = 0
         self._closed = False
@@ -76,9 +81,10 @@ class BlockLog:
                 f"shard {block.shard}: model version {block.epoch} is a full snapshot (a base block), "
                 "but the update log accepts only incremental blocks"
             )
+
         with self._changed:
             if self._blocks:
-                newest = self._blocks[-1][0]
+                newest = self._blocks[-1].block
                 if block.generation < newest.generation:
                     raise ForeignBlockError(
                         f"shard {block.shard}: rejected an update from leader generation "
@@ -92,13 +98,14 @@ class BlockLog:
                         )
                     self._blocks.clear()
                     self.size_bytes = 0
+
             size = block_bytes(block)
-            self._blocks.append((block, size))
+            self._blocks.append(_Entry(block, size))
             self.size_bytes += size
             while len(self._blocks) > 1 and (
                 self.size_bytes > self._max_bytes or len(self._blocks) > self._max_blocks
             ):
-                self.size_bytes -= self._blocks.popleft()[1]
+                self.size_bytes -= self._blocks.popleft().size_bytes
             self._changed.notify_all()
 
     def read(self, after: Cursor, limit: int = 64) -> list[Block]:
@@ -112,10 +119,11 @@ class BlockLog:
                 return []
             # Search from the newest block, because readers are seldom far behind.
             for first in range(len(self._blocks) - 1, -1, -1):
-                if self._blocks[first][0].previous_cursor == after:
+                if self._blocks[first].block.previous_cursor == after:
                     return [block for block, _ in islice(self._blocks, first, first + limit)]
-            oldest = self._blocks[0][0]
-            newest = self._blocks[-1][0]
+
+            oldest = self._blocks[0].block
+            newest = self._blocks[-1].block
             if after.generation != newest.generation:
                 raise ForeignBlockError(
                     f"shard {newest.shard} has changed leader (now generation {newest.generation}) and "
@@ -155,5 +163,5 @@ class BlockLog:
     def _has_newer_block(self, after: Cursor) -> bool:
         if not self._blocks:
             return False
-        newest = self._blocks[-1][0]
+        newest = self._blocks[-1].block
         return after.generation != newest.generation or after.epoch < newest.epoch

@@ -53,6 +53,7 @@ class ChangeSet:
         self._expected = expected
         self._count = 0
         self._grouped: tuple[I64, I64] | None = None
+
         self.fids: U64 = np.empty(_FIRST_ENTRIES, dtype=np.uint64)
         self._build_index(_FIRST_ENTRIES)
         self.kinds: U8 = np.empty(_FIRST_ENTRIES, dtype=np.uint8)
@@ -65,14 +66,13 @@ class ChangeSet:
 
     def merge_newer(self, change: TableDelta) -> None:
         """Add newer changes to the set, applying removals before updated rows. Raises ShapeError."""
-        if self.width and (change.weights.shape[1], change.state.shape[1]) != (
-            self.width,
-            self.state_width,
-        ):
+        widths = (change.weights.shape[1], change.state.shape[1])
+        if self.width and widths != (self.width, self.state_width):
             raise ShapeError(
                 f"cannot merge rows of {change.weights.shape[1]} weights and {change.state.shape[1]} "
                 f"state values with rows of {self.width} and {self.state_width}"
             )
+
         self._grouped = None
         self._ensure_capacity(change.fids.size + change.removed.size)
         self._count = int(
@@ -111,14 +111,14 @@ class ChangeSet:
     def to_delta(self) -> TableDelta:
         """Return the accumulated changes as one update: the newest rows, and the removed feature IDs."""
         n = self._count
-        gone = self.kinds[:n] == merge.REMOVED
-        rows: slice | npt.NDArray[np.bool_] = ~gone if gone.any() else slice(0, n)
+        is_removed = self.kinds[:n] == merge.REMOVED
+        rows: slice | npt.NDArray[np.bool_] = ~is_removed if is_removed.any() else slice(0, n)
         return TableDelta(
             fids=self.fids[:n][rows],
             last_seen_s=self.last_seen_s[:n][rows],
             weights=self.weights[: n * self.width].reshape(n, self.width)[rows],
             state=self.state[: n * self.state_width].reshape(n, self.state_width)[rows],
-            removed=self.fids[:n][gone],
+            removed=self.fids[:n][is_removed],
         )
 
     def _build_index(self, entries: int) -> None:
@@ -136,18 +136,19 @@ class ChangeSet:
             self._build_index(needed)
         if needed <= self.fids.size:
             return
+
         size = max(needed, self.fids.size * 3 // 2, min(self._expected, _GROWTH * needed))
-        for name, width in (
-            ("fids", 1),
-            ("kinds", 1),
-            ("last_seen_s", 1),
-            ("weights", self.width),
-            ("state", self.state_width),
-        ):
-            old = getattr(self, name)
-            new = np.empty(size * width, dtype=old.dtype)
-            new[: self._count * width] = old[: self._count * width]
-            setattr(self, name, new)
+        self.fids = self._enlarged(self.fids, size)
+        self.kinds = self._enlarged(self.kinds, size)
+        self.last_seen_s = self._enlarged(self.last_seen_s, size)
+        self.weights = self._enlarged(self.weights, size, self.width)
+        self.state = self._enlarged(self.state, size, self.state_width)
+
+    def _enlarged(self, column: A, entries: int, width: int = 1) -> A:
+        """Return a copy of a flat column with capacity for this many entries."""
+        enlarged = np.empty_like(column, shape=entries * width)
+        enlarged[: self._count * width] = column[: self._count * width]
+        return enlarged
 
 
 def allocate_hash_index(entries: int, memory: I32 | None = None) -> I32:
@@ -163,6 +164,7 @@ def allocate_hash_index(entries: int, memory: I32 | None = None) -> I32:
 
 def changed_row_bytes(width: int, state_width: int) -> int:
     """Estimate the memory use of one changed row in bytes."""
+    # The ID, the kind of change, the last-seen time, the floats and the index.
     return 8 + 1 + 4 + 4 * (width + state_width) + _INDEX_BYTES_PER_ENTRY
 
 
@@ -190,6 +192,7 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
     header = merge_headers(None, first)
     if len(blocks) == 1:
         return first
+
     changes: dict[str, list[TableDelta]] = {}
     for block in blocks:
         if block is not first:
@@ -201,6 +204,7 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
             )
         for name, change in block.tables.items():
             changes.setdefault(name, []).append(change)
+
     tables = {name: _merge_table_deltas(parts) for name, parts in sorted(changes.items())}
     return replace(header, after=first.previous_cursor, tables=tables)
 
@@ -210,6 +214,7 @@ def _merge_table_deltas(parts: Sequence[TableDelta]) -> TableDelta:
     if len(filled) == 1 and filled[0].fids.size + filled[0].removed.size > _FIRST_ENTRIES:
         # Do not copy a large update among empty ones, such as a rollback.
         return filled[0]
+
     expected = sum(part.fids.size + part.removed.size for part in parts)
     changes = ChangeSet(parts[0].weights.shape[1], parts[0].state.shape[1], expected=expected)
     for part in parts:

@@ -41,11 +41,9 @@ def make_opening_block(model: str, shard: int, rows: Mapping[str, int]) -> Block
 
 def expected_row_counts(first: Block) -> dict[str, int]:
     """Return the row counts that a first piece announces, for which a reader can size its indexes."""
-    return (
-        {}
-        if first.tables
-        else {name: counters.rows_admitted for name, counters in first.counters.items()}
-    )
+    if first.tables:  # a whole snapshot has real counters, and announces nothing
+        return {}
+    return {name: counters.rows_admitted for name, counters in first.counters.items()}
 
 
 def make_rows_block(first: Block, tables: Mapping[str, TableDelta]) -> Block:

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trilith.base.errors import (
@@ -97,17 +97,18 @@ class CheckpointCatalog:
         manifests, snapshots = self._manifest_files()
         faults: dict[str, str] = {}
         foreign: set[str] = set()
-        found = self._read_manifests([*manifests, *snapshots], faults, foreign)
+        by_file = self._read_manifests([*manifests, *snapshots], faults, foreign)
+
         # A snapshot contains its manifest, so it can stand in for a missing or corrupt manifest file.
         by_cursor = {
-            found[name].at: found[name] for name in (*snapshots, *manifests) if name in found
+            by_file[name].at: by_file[name] for name in (*snapshots, *manifests) if name in by_file
         }
         return Inventory(
             blocks=self._list_file_sizes(BLOCKS, block_name),
             bases=self._list_file_sizes(BASES, base_name),
             manifests=by_cursor,
             manifest_files={_cursor_or_zero(name): info for name, info in manifests.items()},
-            pins={_snapshot_name(name): found[name].at for name in snapshots if name in found},
+            pins={_snapshot_name(name): by_file[name].at for name in snapshots if name in by_file},
             snapshot_files=snapshots,
             faults=faults,
             foreign=frozenset(foreign),
@@ -164,6 +165,7 @@ class CheckpointCatalog:
             known = {*inventory.manifests, *inventory.manifest_files}
             for at in newest_first(at for at in known if at.epoch == int(which)):
                 return at
+
         epochs = sorted({at.epoch for at in inventory.manifests})
         have = f"epochs {epochs[0]} to {epochs[-1]}" if epochs else "no checkpoint"
         named = f", and snapshots {', '.join(sorted(inventory.pins))}" if inventory.pins else ""
@@ -216,16 +218,21 @@ class CheckpointCatalog:
     ) -> Manifest | None:
         gone: set[Cursor] = set()
         while True:
-            left = replace(
-                inventory, manifests={a: c for a, c in inventory.manifests.items() if a not in gone}
+            remaining = replace(
+                inventory,
+                manifests={
+                    cursor: manifest
+                    for cursor, manifest in inventory.manifests.items()
+                    if cursor not in gone
+                },
             )
-            found = left.newest_intact(damaged)
-            if found is None:
+            intact = remaining.newest_intact(damaged)
+            if intact is None:
                 return None
             try:
-                return replace(found, worker=self.read(found.at).worker)
+                return replace(intact, worker=self.read(intact.at).worker)
             except (NoCheckpointError, CorruptFileError):  # lost since the listing
-                gone.add(found.at)
+                gone.add(intact.at)
 
     def _newest_if_complete(self) -> Manifest | None:
         """Return the newest checkpoint's manifest if all its files exist, without reading other manifests."""
@@ -245,9 +252,12 @@ class CheckpointCatalog:
 
     def _manifest_files(self) -> tuple[dict[str, FileInfo], dict[str, FileInfo]]:
         """List the manifest files and the snapshot files, by name."""
-        listed = {i.name: i for i in self.location.list(MANIFESTS)}
-        manifests = {n: i for n, i in listed.items() if n == manifest_name(_cursor_or_zero(n))}
-        snapshots = {i.name: i for i in self.location.list(SNAPSHOTS) if parse_snapshot(i.name)}
+        manifests = {
+            info.name: info for info in self.location.list(MANIFESTS) if _is_manifest(info.name)
+        }
+        snapshots = {
+            info.name: info for info in self.location.list(SNAPSHOTS) if parse_snapshot(info.name)
+        }
         return manifests, snapshots
 
     def _read_manifests(
@@ -272,13 +282,16 @@ class CheckpointCatalog:
 
         # A snapshot name may be reused for another checkpoint, so only manifest files stay cached.
         listed = {name for name in names if parse_snapshot(name) is None}
-        self._manifests = {name: c for name, c in self._manifests.items() if name in listed}
+        self._manifests = {
+            name: manifest for name, manifest in self._manifests.items() if name in listed
+        }
         wanted = [name for name in names if name not in self._manifests]
         if self.location.is_local or len(wanted) < 2:
             results = list(map(try_read_manifest, wanted))
         else:
             with ThreadPoolExecutor(_READERS, thread_name_prefix="catalog") as readers:
                 results = list(readers.map(try_read_manifest, wanted))
+
         for name, result in zip(wanted, results, strict=True):
             if isinstance(result, CorruptFileError):
                 faults[name] = result.fault
@@ -351,19 +364,51 @@ class CheckpointCatalog:
         )
 
 
+class _PollState(NamedTuple):
+    """The result of a poll, and the starting point of the next one.
+
+    after: The next poll lists only the manifest files whose names sort after this one.
+    listed: The known files in that range, or None if the next poll must check all files.
+    """
+
+    newest: Manifest | None = None
+    after: str = ""
+    listed: list[FileInfo] | None = None
+
+
+def _next_poll_state(manifest: Manifest | None, after: str, listed: list[FileInfo]) -> _PollState:
+    """Return the state after a poll that has listed the files after `after`, and has chosen `manifest`."""
+    newest_listed = _newest_listed_cursor(listed)
+    if manifest is None or newest_listed is None:
+        is_store_empty = not listed and not after
+        return _PollState(manifest, after, listed=[] if is_store_empty else None)
+
+    # The manifest may be newer than all listed ones, if it was committed during the poll.
+    name = manifest_name(manifest.at)
+    is_fallback = age_sort_key(manifest.at) < age_sort_key(newest_listed)
+    if is_fallback or name <= after:
+        return _PollState(manifest, after, listed=None)
+
+    # Later polls must still list the newest manifest, so that its absence reveals a replaced store.
+    earlier = [info.name for info in listed if info.name < name]
+    if len(earlier) >= _OVERLAP:
+        after = earlier[-_OVERLAP]
+    return _PollState(manifest, after, [info for info in listed if info.name > after])
+
+
+def _newest_listed_cursor(listed: list[FileInfo]) -> Cursor | None:
+    return max((_cursor_or_zero(info.name) for info in listed), key=age_sort_key, default=None)
+
+
 class NewestCheckpointPoller:
     """A poller of a store's newest intact checkpoint, which lists only the last manifests. Not thread-safe."""
 
     # Each remote location's last poll, from which a new poller resumes instead of listing all files.
-    _LAST_POLLS: ClassVar[
-        WeakKeyDictionary[Location, tuple[Manifest | None, str, list[FileInfo] | None]]
-    ] = WeakKeyDictionary()
+    _LAST_POLLS: ClassVar[WeakKeyDictionary[Location, _PollState]] = WeakKeyDictionary()
 
     def __init__(self, location: Location) -> None:
         self._catalog = CheckpointCatalog(location)
-        # A poll lists only the manifest files whose names sort after `_after`. `_listed` is the previous such listing,
-        # or None if the next poll must check all files.
-        self._newest, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
+        self._state = self._LAST_POLLS.get(location, _PollState())
         self._reported_damage: set[str] = set()
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
@@ -372,40 +417,39 @@ class NewestCheckpointPoller:
         A new checkpoint's files are assumed to exist. If a file is missing, call this again with its name in `damaged`.
         """
         if damaged:
-            self._listed = None
+            self._state = self._state._replace(listed=None)
             return self._catalog.newest_intact(damaged, warn=partial(self._warn_once, damaged))
-        before = self._listed
-        after = "" if before is None else self._after
-        listed = self._catalog.location.list_after(MANIFESTS, after)
-        listed = [info for info in listed if info.name == manifest_name(_cursor_or_zero(info.name))]
-        if listed == before:
-            return self._newest
-        newest = next(iter(newest_first(_cursor_or_zero(info.name) for info in listed)), None)
-        found = None
-        if before and newest is not None and self._is_same_or_newer(newest):
-            with suppress(NoCheckpointError, CorruptFileError):
-                found = self._catalog.read(newest)
-        self._newest = found = found or self._catalog.newest_intact()
-        self._listed = None if listed or after else []
-        # `found` may be newer than everything in `listed`, if a checkpoint was committed during newest_intact().
-        is_newest = found and newest and age_sort_key(found.at) >= age_sort_key(newest)
-        if found and is_newest and (name := manifest_name(found.at)) > after:
-            # Later polls must still list the newest manifest, so that its absence reveals a replaced store.
-            earlier = [info.name for info in listed if info.name < name]
-            after = earlier[-_OVERLAP] if len(earlier) >= _OVERLAP else after
-            self._listed = [info for info in listed if info.name > after]
-        self._after = after
-        if not (location := self._catalog.location).is_local:
-            self._LAST_POLLS[location] = found, self._after, self._listed
-        return found
+
+        location = self._catalog.location
+        after = "" if self._state.listed is None else self._state.after
+        listed = [info for info in location.list_after(MANIFESTS, after) if _is_manifest(info.name)]
+        if listed == self._state.listed:
+            return self._state.newest
+
+        manifest = self._read_successor(listed) or self._catalog.newest_intact()
+        self._state = _next_poll_state(manifest, after, listed)
+        if not location.is_local:
+            self._LAST_POLLS[location] = self._state
+        return manifest
 
     def _warn_once(self, damaged: Collection[str], message: str) -> None:
         if not self._reported_damage.issuperset(damaged):
             self._reported_damage.update(damaged)
             logger.warning("%s", message)
 
-    def _is_same_or_newer(self, at: Cursor) -> bool:
-        return self._newest is not None and age_sort_key(at) >= age_sort_key(self._newest.at)
+    def _read_successor(self, listed: list[FileInfo]) -> Manifest | None:
+        """Read the newest listed manifest if it continues the last poll, or return None to check all files."""
+        previous = self._state.newest
+        newest = _newest_listed_cursor(listed)
+        if not self._state.listed or previous is None or newest is None:
+            return None
+        if age_sort_key(newest) < age_sort_key(previous.at):
+            return None
+
+        try:
+            return self._catalog.read(newest)
+        except (NoCheckpointError, CorruptFileError):
+            return None
 
 
 def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
@@ -413,14 +457,17 @@ def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
     pinned: dict[Cursor, list[str]] = {}
     for name, at in sorted(inventory.pins.items()):
         pinned.setdefault(at, []).append(name)
+
     checkpoints = []
-    reach: dict[int, tuple[ShardChain, int, int]] = {}
+    by_shard: dict[int, _ShardFiles] = {}
     for manifest in inventory.oldest_first():
         size = missing = 0
         for chain in manifest.shards:
-            reach[chain.shard] = _measure_shard_files(inventory, reach.get(chain.shard), chain)
-            size += reach[chain.shard][1]
-            missing += reach[chain.shard][2]
+            files = _measure_shard_files(inventory, by_shard.get(chain.shard), chain)
+            by_shard[chain.shard] = files
+            size += files.size_bytes
+            missing += files.missing
+
         checkpoints.append(
             CheckpointInfo(
                 at=manifest.at,
@@ -439,24 +486,38 @@ def summarize_checkpoints(inventory: Inventory) -> list[CheckpointInfo]:
     return checkpoints
 
 
+class _ShardFiles(NamedTuple):
+    """A shard's chain of files, the total size of those that exist, and the number of those that are missing."""
+
+    chain: ShardChain
+    size_bytes: int
+    missing: int
+
+
 def _measure_shard_files(
-    inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
-) -> tuple[ShardChain, int, int]:
-    """Return `chain`, the total bytes of its files that exist, and the number of its files that are missing.
+    inventory: Inventory, previous: _ShardFiles | None, chain: ShardChain
+) -> _ShardFiles:
+    """Look up the sizes of a shard's files.
 
     previous: The result for the same shard in the previous checkpoint. If `chain` extends that checkpoint's chain,
         only the added blocks are looked up.
     """
-    added = None if previous is None else blocks_added(previous[0], chain)
+    added = None if previous is None else blocks_added(previous.chain, chain)
     if previous is None or added is None:
         base = (0 if chain.base is None else inventory.bases.get((chain.shard, chain.base)),)
         sizes = [*base, *(inventory.blocks.get((chain.shard, at)) for at in chain.blocks)]
         size = missing = 0
     else:
         sizes = [inventory.blocks.get((chain.shard, at)) for at in added]
-        _, size, missing = previous
-    present = [found for found in sizes if found is not None]
-    return chain, size + sum(present), missing + len(sizes) - len(present)
+        size = previous.size_bytes
+        missing = previous.missing
+
+    present = [file_size for file_size in sizes if file_size is not None]
+    return _ShardFiles(chain, size + sum(present), missing + len(sizes) - len(present))
+
+
+def _is_manifest(name: str) -> bool:
+    return name == manifest_name(_cursor_or_zero(name))
 
 
 def _cursor_or_zero(name: str) -> Cursor:

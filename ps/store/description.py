@@ -117,6 +117,7 @@ def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
                 f"shard {spec.shard} has different tables or a different seed than shard "
                 f"{specs[0].shard}; build all shards from one job"
             )
+
     return ModelDescription(
         seed=specs[0].seed,
         tables={table.name: _describe_table(table) for table in specs[0].tables},
@@ -144,8 +145,8 @@ def describe_model(specs: Sequence[ShardSpec]) -> ModelDescription:
 
 def parse_slot_ttl(settings: str) -> int | None:
     """Parse the TTL in seconds from a slot's stored settings. Return None if rows never expire."""
-    found = _TTL.search(settings)
-    return None if found is None else int(found[1])
+    match = _TTL.search(settings)
+    return None if match is None else int(match[1])
 
 
 def _describe_table(table: TableSpec) -> TableDescription:
@@ -159,12 +160,10 @@ def _describe_table(table: TableSpec) -> TableDescription:
 
 
 def _describe_initializer(initializer: Initializer) -> str:
-    words = (
-        initializer.kind
-        if initializer.kind == "zeros"
-        else (f"{initializer.kind} {initializer.scale!r}")
-    )
-    if initializer.kind != "zeros" and initializer.leading_zeros:
+    if initializer.kind == "zeros":
+        return "zeros"
+    words = f"{initializer.kind} {initializer.scale!r}"
+    if initializer.leading_zeros:
         words += f", first {initializer.leading_zeros} at 0"
     return words
 

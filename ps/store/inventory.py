@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.ps.store.names import (
     base_name,
@@ -61,16 +61,16 @@ class Inventory:
 
     def missing_files(self, manifest: Manifest) -> list[str]:
         """Return the files that a manifest references but the store lacks."""
-        found = []
+        missing = []
         for chain in manifest.shards:
             if chain.base is not None and (chain.shard, chain.base) not in self.bases:
-                found.append(base_name(chain.shard, chain.base))
-            found += [
+                missing.append(base_name(chain.shard, chain.base))
+            missing += [
                 block_name(chain.shard, at)
                 for at in chain.blocks
                 if (chain.shard, at) not in self.blocks
             ]
-        return found
+        return missing
 
     def manifest_avoiding_damage(
         self, manifest: Manifest, damaged: Collection[str]
@@ -81,8 +81,8 @@ class Inventory:
         replaced by the files that it was compacted from, if they still exist.
         """
         chains = [self._intact_chain(chain, manifest, damaged) for chain in manifest.shards]
-        found = [chain for chain in chains if chain is not None]
-        return replace(manifest, shards=tuple(found)) if len(found) == len(chains) else None
+        intact = [chain for chain in chains if chain is not None]
+        return replace(manifest, shards=tuple(intact)) if len(intact) == len(chains) else None
 
     def newest_intact(self, damaged: Collection[str]) -> Manifest | None:
         """Return the newest checkpoint that can be restored without the damaged files."""
@@ -103,24 +103,23 @@ class Inventory:
         def has_intact_block(at: Cursor) -> bool:
             return (shard, at) in self.blocks and block_name(shard, at) not in damaged
 
-        if (chain.base is None or has_intact_base(chain.base)) and all(
-            map(has_intact_block, chain.blocks)
-        ):
+        is_base_usable = chain.base is None or has_intact_base(chain.base)
+        if is_base_usable and all(map(has_intact_block, chain.blocks)):
             return chain
-        before = self._predecessors(shard, manifest)
+
+        # Walk back from the chain's end to an intact base snapshot, or to the shard's first block.
+        predecessors = self._predecessors(shard, manifest)
         blocks: list[Cursor] = []
         at: Cursor | None = chain.cursor
         while at is not None and not has_intact_base(at):
-            if (
-                blocks
-                and merged_block_cursor(at) in before
-                and has_intact_block(merged_block_cursor(at))
-            ):
-                at = merged_block_cursor(at)
-            if not has_intact_block(at) or at not in before:
+            # Prefer a merged block, except as the last block of the chain.
+            merged = merged_block_cursor(at)
+            if blocks and merged in predecessors and has_intact_block(merged):
+                at = merged
+            if not has_intact_block(at) or at not in predecessors:
                 return None
             blocks.append(at)
-            at = before[at]
+            at = predecessors[at]
         return replace(chain, base=at, blocks=tuple(reversed(blocks)))
 
     def _predecessors(self, shard: int, manifest: Manifest) -> dict[Cursor, Cursor | None]:
@@ -128,13 +127,13 @@ class Inventory:
 
         The result combines the chains of all checkpoints. They cannot conflict, because a cursor identifies one block.
         """
-        found: dict[Cursor, Cursor | None] = {}
+        predecessors: dict[Cursor, Cursor | None] = {}
         for other in (manifest, *self.manifests.values()):
             if len(other.shards) == len(manifest.shards):
                 chain = other.shards[shard]
                 versions = (chain.base, *map(block_end_version, chain.blocks))
-                found.update(zip(chain.blocks, versions, strict=False))
-        return found
+                predecessors.update(zip(chain.blocks, versions, strict=False))
+        return predecessors
 
 
 def age_sort_key(at: Cursor) -> tuple[int, int]:
@@ -168,6 +167,14 @@ def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor
     return chain.blocks[before:] if chain.blocks[:before] == previous.blocks else None
 
 
+class _NewFiles(NamedTuple):
+    """Files by shard and version, and their total size."""
+
+    blocks: set[tuple[int, Cursor]]
+    bases: set[tuple[int, Cursor]]
+    size_bytes: int
+
+
 class ReachableFiles:
     """The set of files that the added checkpoints need, and the total size of those that exist.
 
@@ -184,7 +191,7 @@ class ReachableFiles:
 
     def added_bytes(self, manifest: Manifest) -> int:
         """Return the size in bytes of the checkpoint's files that are not in this set yet."""
-        return sum(self._new_files(chain)[2] for chain in manifest.shards)
+        return sum(self._new_files(chain).size_bytes for chain in manifest.shards)
 
     def add(self, chains: Iterable[ShardChain]) -> None:
         """Add the files of a checkpoint's shards to this set."""
@@ -197,16 +204,14 @@ class ReachableFiles:
             if last is None or blocks_added(chain, last) is None:
                 self._last_chains[chain.shard] = chain
 
-    def _new_files(
-        self, chain: ShardChain
-    ) -> tuple[set[tuple[int, Cursor]], set[tuple[int, Cursor]], int]:
+    def _new_files(self, chain: ShardChain) -> _NewFiles:
         """Return a shard's block files and base snapshots that are not in this set yet, and their total size."""
         shard = chain.shard
         last = self._last_chains.get(shard)
         if last is not None and blocks_added(chain, last) is not None:
-            return set(), set(), 0  # a prefix of a chain that was already added
+            return _NewFiles(set(), set(), 0)  # a prefix of a chain that was already added
         blocks = {(shard, at) for at in chain.blocks} - self.blocks
         bases = set() if chain.base is None else {(shard, chain.base)} - self.bases
         size = sum(self._inventory.blocks.get(key, 0) for key in blocks)
         size += sum(self._inventory.bases.get(key, 0) for key in bases)
-        return blocks, bases, size
+        return _NewFiles(blocks, bases, size)

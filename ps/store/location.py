@@ -148,20 +148,22 @@ def reserve_temporary_name(name: str) -> str:
 
     The name is unique within this process, and unlikely to be used by another.
     """
-    beside = f"{name}{UNFINISHED}{os.getpid()}-{next(_COUNTER)}"
-    _writing.add(_temporary_suffix(beside))
-    return beside
+    temporary = f"{name}{UNFINISHED}{os.getpid()}-{next(_COUNTER)}"
+    _writing.add(_temporary_suffix(temporary))
+    return temporary
 
 
-def release_temporary_name(beside: str) -> None:
+def release_temporary_name(temporary: str) -> None:
     """Release a name reserved by reserve_temporary_name(), once its file is renamed, deleted or abandoned."""
-    _writing.discard(_temporary_suffix(beside))
+    _writing.discard(_temporary_suffix(temporary))
 
 
 def is_orphaned_temp_file(name: str) -> bool:
     """Return whether a file is an unfinished temporary file that this process is not writing."""
-    pid, _, number = (own := _temporary_suffix(name)).partition("-")
-    return UNFINISHED in name and pid.isdecimal() and number.isdecimal() and own not in _writing
+    suffix = _temporary_suffix(name)
+    pid, _, number = suffix.partition("-")
+    is_temporary = UNFINISHED in name and pid.isdecimal() and number.isdecimal()
+    return is_temporary and suffix not in _writing
 
 
 def _temporary_suffix(name: str) -> str:

@@ -196,33 +196,35 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         },
         worker=fields.read_bytes(),
     )
+
     description = with_recovered_labels(manifest.description, manifest.worker)
     return replace(manifest, description=description)
 
 
 def _description_fields(description: ModelDescription) -> list[object]:
+    tables = [_table_fields(name, table) for name, table in sorted(description.tables.items())]
+    dense = [_dense_fields(name, variable) for name, variable in sorted(description.dense.items())]
+    features = None
+    if description.features is not None:
+        features = [_feature_fields(feature) for feature in description.features]
+    return [description.seed, tables, dense, features, *_later_description_fields(description)]
+
+
+def _table_fields(name: str, table: TableDescription) -> list[object]:
+    slots = sorted(table.slots.items())
+    return [name, table.width, table.state_width, table.optimizer, table.initializer, slots]
+
+
+def _feature_fields(feature: FeatureDescription) -> list[object]:
+    members = [[member] for member in feature.members]
     return [
-        description.seed,
-        [
-            [name, t.width, t.state_width, t.optimizer, t.initializer, sorted(t.slots.items())]
-            for name, t in sorted(description.tables.items())
-        ],
-        [_dense_fields(name, variable) for name, variable in sorted(description.dense.items())],
-        None
-        if description.features is None
-        else [
-            [
-                feature.name,
-                feature.kind,
-                feature.settings,
-                feature.table,
-                feature.slot,
-                [[member] for member in feature.members],
-                feature.in_use,
-            ]
-            for feature in description.features
-        ],
-        *_later_description_fields(description),
+        feature.name,
+        feature.kind,
+        feature.settings,
+        feature.table,
+        feature.slot,
+        members,
+        feature.in_use,
     ]
 
 
@@ -262,7 +264,7 @@ def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
 
 def _read_description(fields: FieldReader) -> ModelDescription:
     """Parse a model description. Early ones have no features, and their dense variables have no parts."""
-    is_named = fields.length > _FIELDS_BEFORE_FEATURES
+    has_features = fields.length > _FIELDS_BEFORE_FEATURES
     has_labels = fields.length > _FIELDS_BEFORE_LABELS
     return ModelDescription(
         seed=fields.read_int(least=-(1 << 63), most=(1 << 64) - 1),
@@ -277,10 +279,10 @@ def _read_description(fields: FieldReader) -> ModelDescription:
             for name, table in fields.read_named_entries("table", 6)
         },
         dense={
-            name: _read_dense(variable, has_parts=is_named)
+            name: _read_dense(variable, has_parts=has_features)
             for name, variable in fields.read_named_entries("dense variable", None)
         },
-        features=_read_features(fields.read_optional_nested("features")) if is_named else None,
+        features=_read_features(fields.read_optional_nested("features")) if has_features else None,
         recipe=fields.read_str() if fields.length > _FIELDS_BEFORE_RECIPE else None,
         trace=fields.read_bytes() if fields.length > _FIELDS_BEFORE_TRACE else b"",
         revision=fields.read_int() if fields.length > _FIELDS_BEFORE_TRACE else 0,
@@ -307,18 +309,16 @@ def _read_label_targets(fields: FieldReader) -> tuple[LabelTarget, ...]:
 
 
 def _read_axis_segments(axes: FieldReader) -> tuple[Parts | None, ...]:
-    found: list[Parts | None] = []
-    for _ in range(axes.length):
-        parts = axes.read_optional_nested("parts of an axis")
-        found.append(
-            None
-            if parts is None
-            else tuple(
-                (part.read_str(), part.read_int())
-                for part in (parts.read_nested("part", 2) for _ in range(parts.length))
-            )
-        )
-    return tuple(found)
+    return tuple(
+        _read_parts(axes.read_optional_nested("parts of an axis")) for _ in range(axes.length)
+    )
+
+
+def _read_parts(parts: FieldReader | None) -> Parts | None:
+    if parts is None:
+        return None
+    entries = (parts.read_nested("part", 2) for _ in range(parts.length))
+    return tuple((entry.read_str(), entry.read_int()) for entry in entries)
 
 
 def _read_features(features: FieldReader | None) -> Features | None:
@@ -352,14 +352,17 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
             raise fields.corruption_error(
                 f"lists shard {shard} where shard {len(chains)} was expected"
             )
+
         base = entry.read_optional_cursor()
         blocks = _read_run_length_cursors(entry)
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
-        if not all(map(lt, epochs, epochs[1:])):
+        is_increasing = all(map(lt, epochs, epochs[1:]))
+        if not is_increasing:
             raise fields.corruption_error(
                 f"lists the checkpoint files of shard {shard} out of order"
             )
         chains.append(ShardChain(shard, base, blocks, entry.read_ints_by_name("position")))
+
     if not chains:
         raise fields.corruption_error("lists no shards, but a checkpoint needs at least one")
     return tuple(chains)
@@ -368,11 +371,13 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
 def _run_length_encode(cursors: tuple[Cursor, ...]) -> list[list[int]]:
     """Run-length encode consecutive model versions as [first version, fencing token, count] lists."""
     runs: list[list[int]] = []
+    continuation = None
     for epoch, generation in cursors:
-        if runs and runs[-1][1] == generation and epoch == runs[-1][0] + runs[-1][2]:
-            runs[-1][2] += 1
+        if (epoch, generation) == continuation:
+            runs[-1][-1] += 1
         else:
             runs.append([epoch, generation, 1])
+        continuation = (epoch + 1, generation)
     return runs
 
 
@@ -413,9 +418,11 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 def decode_snapshot(data: bytes, name: str) -> Snapshot:
     """Parse the snapshot file `name`, raising the same errors as decode_manifest()."""
     fields = FieldReader(name, decode_record(FileKind.SNAPSHOT, data, name), "snapshot", 3)
-    found = fields.read_str()
-    if found != parse_snapshot(name):
+    stored_name = fields.read_str()
+    if stored_name != parse_snapshot(name):
         raise CorruptFileError(
-            name, f"the file does not match its name: it holds snapshot {found!r}"
+            name, f"the file does not match its name: it holds snapshot {stored_name!r}"
         )
-    return Snapshot(found, fields.read_time_us(), manifest_from_fields(fields.read_field(), name))
+    return Snapshot(
+        stored_name, fields.read_time_us(), manifest_from_fields(fields.read_field(), name)
+    )

@@ -123,32 +123,34 @@ def snapshot_file_name(name: str) -> str:
 
 def serving_snapshot_name(job: str, at: Cursor) -> str:
     """Return the name of the snapshot by which a job keeps a checkpoint for its replicas, in any store."""
-    return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
+    # A snapshot's name has a limited length, and must not look like that of a temporary file.
+    safe_job = job[:64].replace(".tmp-", "-tmp-")
+    return f"{HELD_BY}{safe_job}_{at.epoch}"
 
 
 def parse_fencing_token(name: str) -> int | None:
     """Parse the fencing token from a lease file's name, or return None for any other file."""
-    found = _LEASE.fullmatch(name.rsplit("/", 1)[-1])
-    return int(found[1]) if found else None
+    match = _LEASE.fullmatch(name.rsplit("/", 1)[-1])
+    return int(match[1]) if match else None
 
 
 def parse_shard_number(name: str) -> int | None:
     """Parse the shard number from the name of a shard's checkpoint file. Return None for other files."""
-    found = _SHARD.fullmatch(name)
-    return int(found[1]) if found else None
+    match = _SHARD.fullmatch(name)
+    return int(match[1]) if match else None
 
 
 def parse_snapshot(name: str) -> str | None:
     """Parse the snapshot name from a file name, or return None for any other file."""
-    found = _SNAPSHOT.fullmatch(name)
-    return found[1] if found and is_snapshot_name(found[1]) else None
+    match = _SNAPSHOT.fullmatch(name)
+    return match[1] if match and is_snapshot_name(match[1]) else None
 
 
 def parse_cursor(name: str) -> Cursor | None:
     """Parse the model version and fencing token from a checkpoint file's name, or return None."""
-    found = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
+    match = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
     sign = -1 if name.endswith(".merged") else 1
-    return Cursor(int(found[1]), sign * int(found[2])) if found else None
+    return Cursor(int(match[1]), sign * int(match[2])) if match else None
 
 
 def is_store_file(name: str) -> bool:
@@ -170,6 +172,8 @@ def is_store_file(name: str) -> bool:
     }
     if _VERSIONED.fullmatch(name):
         return True
+
+    # A name is valid if it can be rebuilt from its parsed parts.
     if at is not None:
         expected.add(manifest_name(at))
         if shard is not None:

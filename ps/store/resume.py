@@ -116,18 +116,19 @@ class Restorer:
         self, specs: Sequence[ShardSpec], wanted: ResumeSpec, warn: Callable[[str], None]
     ) -> Manifest | None:
         inventory = self._catalog.take_inventory()
-        known = resettable_names(describe_model(specs))
+        resettable = resettable_names(describe_model(specs))
         manifest = None
         if inventory.manifest_files or inventory.snapshot_files:
             manifest = self._choose_checkpoint(wanted.epoch, set(), warn)
-            known |= resettable_names(manifest.description)
+            resettable |= resettable_names(manifest.description)
         elif wanted.epoch is not None:
             raise NoCheckpointError(f"store {self._location.url} has no checkpoint yet")
+
         for name in wanted.reset:
-            if name not in known:
+            if name not in resettable:
                 raise SpecError(
                     f"cannot reset {name!r}, which is not in the job or the store; choose from: "
-                    f"{', '.join(sorted(known))}"
+                    f"{', '.join(sorted(resettable))}"
                 )
         if manifest is not None:
             self._check_compatible(manifest, specs, wanted.reset)
@@ -158,6 +159,7 @@ class Restorer:
             return ResumePoint(
                 tuple(ShardChain(spec.shard, base=None, blocks=()) for spec in specs), newest
             )
+
         at = Cursor(newest, generation)
         while True:
             warnings: list[str] = []
@@ -233,23 +235,23 @@ class Restorer:
         """Return the checkpoint to try next, avoiding the files that are known to be corrupt."""
         if epoch is not None:
             manifest = self._catalog.read_epoch(epoch)
-            found = self._catalog.manifest_avoiding_damage(manifest, damaged)
+            intact = self._catalog.manifest_avoiding_damage(manifest, damaged)
         else:
-            found = self._catalog.newest_intact(damaged, warn=warn)
-        if found is None:
+            intact = self._catalog.newest_intact(damaged, warn=warn)
+        if intact is None:
             which = "no checkpoint is" if epoch is None else f"checkpoint {epoch} is not"
             raise NoCheckpointError(
                 f"store {self._location.url}: {which} fully readable; run ps-admin snapshot verify to "
                 "find the corrupt files. To start from scratch, give the job another store"
             )
-        return found
+        return intact
 
     def _check_compatible(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
     ) -> None:
-        found = find_incompatibilities(manifest.description, describe_model(specs), reset)
-        if found:
-            raise IncompatibleModelError(self._location.url, found)
+        problems = find_incompatibilities(manifest.description, describe_model(specs), reset)
+        if problems:
+            raise IncompatibleModelError(self._location.url, problems)
 
     def _needs_no_conversion(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]

@@ -104,7 +104,7 @@ class StoreSection:
     )
     checkpoint_every_s: Annotated[Duration, at_most("30d")] | None = key(
         "Wall time between checkpoints. If null, it is 1 second or `serve.sync_interval`, whichever is "
-        "longer, and grows to about a minute if checkpoints are large, so that saving takes about a tenth of "
+        "longer, and grows if checkpoints are large, so that saving takes about a tenth of "
         "the CPU time.",
         "30s",
         name="checkpoint_every",
@@ -164,9 +164,9 @@ class InitFromSection:
     )
 
     def __post_init__(self) -> None:
-        if (
-            (self.url or self.checkpoint or self.resume)
-            if self.embeddings or self.state_dict
-            else not self.url
-        ):
+        has_files = self.embeddings or self.state_dict
+        has_store_settings = self.url or self.checkpoint or self.resume
+        has_both = has_files and has_store_settings
+        has_neither = not has_files and not self.url
+        if has_both or has_neither:
             raise SpecError("give either a store, or the files of embeddings and state_dict")

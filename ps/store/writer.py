@@ -94,6 +94,7 @@ class StoreWriter:
             crash_point("manifest.check_lease")
             self._lease.check()
             self._location.sizes(_added_files(self._committed, chains))
+
             manifest = self._build_manifest(chains, written)
             crash_point("manifest.write")
             self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
@@ -112,13 +113,11 @@ class StoreWriter:
     def use_merged_blocks(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
         """Make future checkpoints list `blocks` in place of those of `before`, if they still continue it."""
         with self._lock:
-            self.chains = tuple(
-                replace(chain, blocks=blocks + added)
-                if chain.shard == before.shard
-                and (added := blocks_added(before, chain)) is not None
-                else chain
-                for chain in self.chains
-            )
+            chains = []
+            for chain in self.chains:
+                added = blocks_added(before, chain) if chain.shard == before.shard else None
+                chains.append(chain if added is None else replace(chain, blocks=blocks + added))
+            self.chains = tuple(chains)
 
     def replace_chains(self, chains: Sequence[ShardChain]) -> None:
         """Set the files that future checkpoints build on, after a restore, rollback or resharding."""
@@ -132,6 +131,7 @@ class StoreWriter:
                 f"cannot commit a checkpoint: shards {sorted(unknown)} wrote changes, but the store has "
                 f"only {len(self.chains)} shards"
             )
+
         extended = []
         for chain in self.chains:
             block = blocks.get(chain.shard)
@@ -151,23 +151,27 @@ class StoreWriter:
         headers = written.headers.values()
         positions = min_positions(chain.positions for chain in chains)
         epochs = [written.at, *(header.epoch for header in headers)]
-        clocks = [header.event_ts_us for header in headers]
+
+        event_times_us = [header.event_ts_us for header in headers]
         if len(headers) < len(chains) and self._last_manifest is not None:
-            clocks.append(
+            # A shard without a new file is still at the last checkpoint's event time, unless that went backward.
+            event_times_us.append(
                 self._last_manifest.event_ts_us
                 if written.event_ts_us is None
                 else written.event_ts_us
             )
+
         worker = written.worker
         if worker is None:
             worker = b"" if self._last_manifest is None else self._last_manifest.worker
+
         return Manifest(
             at=Cursor(max(epochs), self._lease.fencing_token),
             model=self._model,
             description=self._description,
             shards=chains,
             positions=positions,
-            event_ts_us=max(clocks, default=0),
+            event_ts_us=max(event_times_us, default=0),
             created_us=self._clock.now_us(),
             ingest_us=min(
                 (header.ingest_us for header in headers if header.ingest_us is not None),
@@ -186,10 +190,12 @@ def _added_files(before: Sequence[ShardChain], after: Sequence[ShardChain]) -> l
     earlier = {chain.shard: chain for chain in before}
     names = []
     for chain in after:
-        known = earlier.get(chain.shard, ShardChain(chain.shard, None, ()))
-        if chain.base is not None and chain.base != known.base:
+        previous = earlier.get(chain.shard, ShardChain(chain.shard, None, ()))
+        if chain.base is not None and chain.base != previous.base:
             names.append(base_name(chain.shard, chain.base))
-        names += [block_name(chain.shard, at) for at in sorted({*chain.blocks} - {*known.blocks})]
+        names += [
+            block_name(chain.shard, at) for at in sorted({*chain.blocks} - {*previous.blocks})
+        ]
     return names
 
 

@@ -60,12 +60,15 @@ class ExclusiveCreation:
         if self._honors_condition:
             response = self._put_if_new(name, path, data)
             return response is _PutResult.WRITTEN or self._file_has_content(name, path, data)
+
         began_s = self._clock.monotonic_s()
         if self._remote.call(name, "written", lambda: self._remote.exists(path)):
             return self._file_has_content(name, path, data)
         if self._remote.condition and self._supports_conditional_put(name, path, data):
             self._honors_condition = True
             return self._file_has_content(name, path, data)
+
+        # Without conditional writes: write, wait for any competing write, and see which one has lasted.
         self._remote.call(name, "written", lambda: self._remote.put(path, data))
         took_s = self._clock.monotonic_s() - began_s
         if took_s > SETTLE_S:
@@ -122,9 +125,9 @@ class ExclusiveCreation:
 
     def _file_has_content(self, name: str, path: str, data: bytes) -> bool:
         try:
-            found: bytes = self._remote.call(
+            stored: bytes = self._remote.call(
                 name, "read", lambda: self._remote.fs.cat_file(path), len(data)
             )
         except FileMissingError:
             return False
-        return found == data
+        return stored == data

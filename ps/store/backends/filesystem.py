@@ -50,7 +50,7 @@ _DRIVERS = {
     "abfss": "adlfs",
 }
 # The maximum length of a quoted client error, which may be a whole HTML page.
-_SAID = 400
+_MAX_ERROR_LENGTH = 400
 
 
 class BoundedFilesystem:
@@ -66,16 +66,18 @@ class BoundedFilesystem:
             raise SpecError(
                 f"store {redact_url(url)} has no bucket or host; use {scheme}://NAME/FOLDER"
             )
+
         options: dict[str, Any] = {}
         self.is_s3 = self._may_add_checksums = scheme in {"s3", "s3a"}
         if self.is_s3:
-            plain = {
+            checksums = {
                 key: "when_required"
                 for key, variable in _S3_CHECKSUMS.items()
                 if variable not in os.environ
             }
             # Do not cache listings, because other processes' files must be visible immediately.
-            options = {"config_kwargs": {**_S3_CLIENT, **plain}, "use_listings_cache": False}
+            options = {"config_kwargs": {**_S3_CLIENT, **checksums}, "use_listings_cache": False}
+
         self.url = redact_url(url).rstrip("/")
         self._driver = _DRIVERS.get(scheme)
         self._opened_url = url
@@ -84,11 +86,12 @@ class BoundedFilesystem:
         # Some clients connect immediately, so opening needs a timeout too.
         self.fs, root = self._connect_with_timeout(lambda: fsspec.core.url_to_fs(url, **options))
         self.root = root.rstrip("/")
+
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else self.fs.protocol
         self.in_memory = "memory" in protocols
         self.has_atomic_put = not _ATOMIC.isdisjoint(protocols)
-        known = inspect.signature(getattr(self.fs, "_pipe_file", self.fs.pipe_file)).parameters
-        self.condition = {key: value for key, value in _CONDITIONS.items() if key in known}
+        parameters = inspect.signature(getattr(self.fs, "_pipe_file", self.fs.pipe_file)).parameters
+        self.condition = {key: value for key, value in _CONDITIONS.items() if key in parameters}
 
     def _connect_with_timeout(self, connect: Callable[[], tuple[Any, str]]) -> tuple[Any, str]:
         """Call connect() with a timeout. Raises SpecError or StoreUnavailableError."""
@@ -166,16 +169,16 @@ class BoundedFilesystem:
         if self.has_atomic_put:
             self.fs.pipe_file(path, data)
             return
-        beside = self.temporary_path(path)
+        temporary = self.temporary_path(path)
         try:
-            self.fs.pipe_file(beside, data)
-            self.fs.mv(beside, path)
+            self.fs.pipe_file(temporary, data)
+            self.fs.mv(temporary, path)
         except BaseException:
-            if self.exists(beside):
-                self.fs.rm_file(beside)
+            if self.exists(temporary):
+                self.fs.rm_file(temporary)
             raise
         finally:
-            release_temporary_name(beside)
+            release_temporary_name(temporary)
 
     def temporary_path(self, path: str) -> str:
         """Return a temporary path from which a file is moved into place. Use this inside call()."""
@@ -185,7 +188,7 @@ class BoundedFilesystem:
     def _format_error(self, error: Exception) -> str:
         """Format a client's error as one short line, without credentials."""
         message = " ".join(redact_text(str(error), *self._secrets).split())
-        return message if len(message) <= _SAID else f"{message[:_SAID]}…"
+        return message if len(message) <= _MAX_ERROR_LENGTH else f"{message[:_MAX_ERROR_LENGTH]}…"
 
     def _unavailable_error(
         self,
@@ -249,5 +252,5 @@ def s3_error_advice(code: str | None) -> str | None:
 
 def _error_response(error: BaseException) -> dict[str, Any]:
     """Return botocore's parsed response, which s3fs wraps in an OSError."""
-    found = getattr(error.__cause__, "response", None)
-    return found if isinstance(found, dict) else {}
+    response = getattr(error.__cause__, "response", None)
+    return response if isinstance(response, dict) else {}

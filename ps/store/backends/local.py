@@ -46,6 +46,9 @@ _ADVICE = {
     errno.ENAMETOOLONG: "give the folder a shorter name",
     errno.EIO: "check the disk",
 }
+# The errors of os.link() on a file system without hard links.
+_NO_HARD_LINKS = {errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK}
+# A file's data is handed to the disk in parts of this size while it is being written.
 _SENT_BYTES = 16 << 20
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -93,21 +96,23 @@ class LocalLocation(Location):
     def create(self, name: str, data: bytes) -> bool:
         with (
             self._translate_errors(name, "written"),
-            self._open_parent_folder(name, make=True) as (folder, last),
+            self._open_parent_folder(name, make=True) as (folder, file_name),
         ):
-            unfinished, fd = _create_temporary_file(folder, last)
+            unfinished, fd = _create_temporary_file(folder, file_name)
             try:
                 with _DescriptorWriter(fd) as out:
                     out.write(data)
                     out.sync()
+
+                # Unlike a rename, a link fails if the name exists.
                 try:
-                    os.link(unfinished, last, src_dir_fd=folder, dst_dir_fd=folder)
+                    os.link(unfinished, file_name, src_dir_fd=folder, dst_dir_fd=folder)
                 except FileExistsError:
                     return False
                 except OSError as error:
-                    if error.errno not in {errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK}:
+                    if error.errno not in _NO_HARD_LINKS:
                         raise
-                    return _create_without_link(folder, last, data)
+                    return _create_without_link(folder, file_name, data)
             finally:
                 _unlink_if_exists(unfinished, folder)
                 release_temporary_name(unfinished)
@@ -118,9 +123,9 @@ class LocalLocation(Location):
     def writer(self, name: str) -> Iterator[FileWriter]:
         with (
             self._translate_errors(name, "written"),
-            self._open_parent_folder(name, make=True) as (folder, last),
+            self._open_parent_folder(name, make=True) as (folder, file_name),
         ):
-            unfinished, fd = _create_temporary_file(folder, last)
+            unfinished, fd = _create_temporary_file(folder, file_name)
             try:
                 with _DescriptorWriter(fd) as out:
                     # Wrap an OSError from the caller's own code, so that it is not reported as a store error.
@@ -129,7 +134,7 @@ class LocalLocation(Location):
                     except OSError as error:
                         raise _CallersError from error
                     out.sync()
-                os.rename(unfinished, last, src_dir_fd=folder, dst_dir_fd=folder)
+                os.rename(unfinished, file_name, src_dir_fd=folder, dst_dir_fd=folder)
             except BaseException:
                 _unlink_if_exists(unfinished, folder)
                 raise
@@ -147,11 +152,11 @@ class LocalLocation(Location):
         by_folder: dict[str, list[str]] = {}
         for name in names:
             by_folder.setdefault(name.rpartition("/")[0], []).append(name)
-        for among in by_folder.values():
-            with self._translate_errors(among[0], "deleted"):
+        for siblings in by_folder.values():
+            with self._translate_errors(siblings[0], "deleted"):
                 try:
-                    with self._open_parent_folder(among[0], make=False) as (fd, _):
-                        for name in among:
+                    with self._open_parent_folder(siblings[0], make=False) as (fd, _):
+                        for name in siblings:
                             _unlink_if_exists(split_safe_name(name)[-1], fd)
                         sync_file(fd)
                 except FileNotFoundError:
@@ -179,17 +184,18 @@ class LocalLocation(Location):
                     return []
                 raise
             try:
-                found = list(_walk_files(fd, f"{folder}/" if folder else ""))
+                files = list(_walk_files(fd, f"{folder}/" if folder else ""))
             finally:
                 os.close(fd)
-        return sorted(found, key=lambda info: info.name)
+        return sorted(files, key=lambda info: info.name)
 
     @contextmanager
     def _open_parent_folder(self, name: str, *, make: bool) -> Iterator[tuple[int, str]]:
         """Yield a descriptor of the file's folder, and the file's name within it."""
-        *folders, last = split_safe_name(name)
+        *folders, file_name = split_safe_name(name)
         if make and not self.path.is_dir():
             _make_root(self.path)
+
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             for part in folders:
@@ -202,16 +208,16 @@ class LocalLocation(Location):
                     inner = os.open(part, _FOLDER, dir_fd=fd)
                 os.close(fd)
                 fd = inner
-            yield fd, last
+            yield fd, file_name
         finally:
             os.close(fd)
 
     @contextmanager
     def _open_for_reading(self, name: str) -> Iterator[int]:
-        with self._open_parent_folder(name, make=False) as (folder, last):
+        with self._open_parent_folder(name, make=False) as (folder, file_name):
             # Without O_NONBLOCK, opening a pipe would block forever.
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-            fd = os.open(last, flags, dir_fd=folder)
+            fd = os.open(file_name, flags, dir_fd=folder)
             try:
                 if not stat.S_ISREG(os.fstat(fd).st_mode):
                     raise IsADirectoryError(errno.EISDIR, "is not a file")
@@ -257,7 +263,7 @@ class _DescriptorWriter:
         while view:
             written = os.write(self._fd, view[:_SENT_BYTES])
             view = view[written:]
-            self._written_bytes = self._written_bytes + written
+            self._written_bytes += written
             if self._written_bytes - self._sent_bytes >= _SENT_BYTES:
                 self._start_writeback()
 

@@ -59,7 +59,8 @@ class RemoteLocation(Location):
         self.url = self._remote.url
 
     def read(self, name: str) -> bytes:
-        path, remote = self._full_path(name), self._remote
+        path = self._full_path(name)
+        remote = self._remote
         data = remote.call(name, "read", lambda: self._read_range(path, 0, _SMALL_BYTES))
         if len(data) < _SMALL_BYTES:
             return data
@@ -114,7 +115,8 @@ class RemoteLocation(Location):
         return bytes(fs.cat_file(path, start=offset, end=end)) if end > offset else b""
 
     def create(self, name: str, data: bytes) -> bool:
-        path, remote = self._full_path(name), self._remote
+        path = self._full_path(name)
+        remote = self._remote
         if not remote.in_memory:
             return self._creation.create(name, path, data)
 
@@ -141,9 +143,10 @@ class RemoteLocation(Location):
         """Return whether this location's path is inside `other`, without checking for any other store."""
         if not isinstance(other, RemoteLocation):
             return False
-        own, its = self._remote, other._remote  # noqa: SLF001  # of the same class
-        is_same = type(own.fs) is type(its.fs)
-        return is_same and f"{own.root}/".startswith(f"{its.root}/")
+        inner = self._remote
+        outer = other._remote  # noqa: SLF001  # of the same class
+        is_same_filesystem = type(inner.fs) is type(outer.fs)
+        return is_same_filesystem and f"{inner.root}/".startswith(f"{outer.root}/")
 
     def list(self, folder: str = "") -> Listing:
         return [info for info in self._list_files(folder) if UNFINISHED not in info.name]
@@ -162,16 +165,16 @@ class RemoteLocation(Location):
             query["StartAfter"] = prefix + name
 
         def list_pages() -> Listing:
-            found: Listing = []
+            files: Listing = []
             while True:
                 try:
                     page = remote.fs.call_s3("list_objects_v2", **query)
                 except FileNotFoundError:
                     return []
                 for entry in page.get("Contents", ()):
-                    found.append(FileInfo(entry["Key"].removeprefix(prefix), entry["Size"]))
+                    files.append(FileInfo(entry["Key"].removeprefix(prefix), entry["Size"]))
                 if not page.get("IsTruncated"):
-                    return found
+                    return files
                 query["ContinuationToken"] = page["NextContinuationToken"]
 
         listed = sorted(remote.call(folder, "listed", list_pages), key=lambda info: info.name)
@@ -215,23 +218,24 @@ class RemoteLocation(Location):
         return "/".join([self._remote.root, *split_safe_name(name)])
 
     def _list_files(self, folder: str) -> Listing:
-        start, fs = self._full_path(folder) if folder else self._remote.root, self._remote.fs
+        start = self._full_path(folder) if folder else self._remote.root
+        fs = self._remote.fs
 
         def find_files() -> dict[str, dict[str, Any]]:
             fs.invalidate_cache(start)
             try:
-                found: dict[str, dict[str, Any]] = fs.find(start, detail=True)
+                details: dict[str, dict[str, Any]] = fs.find(start, detail=True)
             except FileNotFoundError:
                 return {}
-            return found
+            return details
 
         prefix = self._remote.root + "/"
-        found = []
+        files = []
         for path, info in self._remote.call(folder or ".", "listed", find_files).items():
             if info["type"] == "file" and path.startswith(prefix):
                 name = path.removeprefix(prefix)
-                found.append(FileInfo(name, int(info["size"] or 0)))
-        return sorted(found, key=lambda info: info.name)
+                files.append(FileInfo(name, int(info["size"] or 0)))
+        return sorted(files, key=lambda info: info.name)
 
 
 class _Upload:
@@ -255,7 +259,8 @@ class _Upload:
             self._upload_buffered()
 
     def finish(self) -> None:
-        remote, path = self._remote, self._path
+        remote = self._remote
+        path = self._path
         if self._file is None:
             data = b"".join(self._pieces)
             remote.call(self._name, "written", lambda: remote.put(path, data), len(data))
@@ -299,7 +304,8 @@ class _Upload:
         file.discard()
 
     def _upload_buffered(self) -> None:
-        remote, path = self._remote, self._path
+        remote = self._remote
+        path = self._path
         data = b"".join(self._pieces)
         self._pieces = []
         self._buffered_bytes = 0

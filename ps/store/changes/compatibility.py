@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
@@ -25,6 +25,15 @@ _SET_BY = {
 _LABEL_TABLES = ("@label_sums", "@user_labels")
 
 
+class _Property(NamedTuple):
+    """A property of a table or variable on both sides. `is_derived` means that it follows from the others."""
+
+    name: str
+    in_job: object
+    in_store: object
+    is_derived: bool = False
+
+
 def find_incompatibilities(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str] = ()
 ) -> list[str]:
@@ -35,68 +44,116 @@ def find_incompatibilities(
     reset: Features, tables, slots (TABLE.SLOT) and dense variables that start empty, and so may differ
         freely.
     """
-    found = []
+    problems = []
     changed: dict[str, str] = {}
     if stored.features is not None and job.features is not None:
         changed = feature_differences(stored.features, job.features, reset)
-        found += [f"feature {name}: {how}" for name, how in changed.items()]
+        problems += [f"feature {name}: {how}" for name, how in changed.items()]
     if stored.seed != job.seed:
-        found.append(
+        problems.append(
             f"the seed is {job.seed} in the job, {stored.seed} in the store; it determines the initial "
             "values of new embeddings"
         )
+
     # Do not report the consequences of a changed feature separately.
-    without_changed = {*reset, *changed}
-    dropped = expand_reset_names(stored, without_changed)
+    reset_or_changed = {*reset, *changed}
     relabeled = plan_labels(stored, job, reset).result
+    problems += _table_problems(stored, relabeled, job, reset, reset_or_changed)
+    problems += _dense_problems(stored, relabeled, job, reset, reset_or_changed)
+    return [*label_advice(stored, job), *problems] if problems else []
+
+
+def _table_problems(
+    stored: ModelDescription,
+    relabeled: ModelDescription,
+    job: ModelDescription,
+    reset: Collection[str],
+    reset_or_changed: Collection[str],
+) -> list[str]:
+    """Describe the stored tables and slots that do not fit. `relabeled` is `stored` with the job's labels."""
+    dropped = expand_reset_names(stored, reset_or_changed)
+    problems = []
     for name, table in sorted(relabeled.tables.items()):
         if name in reset or filter_name_tables([name]):  # see dropped_raw_id_slots()
             continue
         if name not in job.tables:
-            advice = f" (it holds a feed's labels after the click; to keep only the click, start once with --reset {name})"
-            hint = advice if name in _LABEL_TABLES else ""
-            found.append(f"table {name} is in the store, not in the job{hint}")
+            problems.append(_describe_removed_table(name))
             continue
-        hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
-        if name in scorer_tables(stored, job):
-            hint = f" (start once with --reset {name}, which keeps the feed's items and counts)"
-        found += [
-            f"table {name}: {how}{hint}"
-            for how in _table_differences(migrate_table(name, table), job.tables[name])
-        ]
-        found += [
+
+        hint = _reset_hint(name, stored, job)
+        differences = _table_differences(migrate_table(name, table), job.tables[name])
+        problems += [f"table {name}: {how}{hint}" for how in differences]
+
+        removed_slots = sorted(table.slots.keys() - job.tables[name].slots.keys())
+        problems += [
             f"table {name}: slot {slot} is in the store, not in the job (to drop it: {name}.{slot})"
-            for slot in sorted(set(table.slots) - set(job.tables[name].slots))
+            for slot in removed_slots
             if f"{name}.{slot}" not in dropped
         ]
-    names = PartNames(stored.features, job.features, without_changed)
-    outdated = dropped_regressions(relabeled, job)
-    change = module_change(stored, job, without_changed)
-    found += change.problems()
+    return problems
+
+
+def _describe_removed_table(name: str) -> str:
+    problem = f"table {name} is in the store, not in the job"
+    if name in _LABEL_TABLES:
+        problem += f" (it holds a feed's labels after the click; to keep only the click, start once with --reset {name})"
+    return problem
+
+
+def _reset_hint(table: str, stored: ModelDescription, job: ModelDescription) -> str:
+    if table in scorer_tables(stored, job):
+        return f" (start once with --reset {table}, which keeps the feed's items and counts)"
+    if table in _SET_BY:
+        return f" (set by {_SET_BY[table]}; to empty it: --reset {table})"
+    return ""
+
+
+def _dense_problems(
+    stored: ModelDescription,
+    relabeled: ModelDescription,
+    job: ModelDescription,
+    reset: Collection[str],
+    reset_or_changed: Collection[str],
+) -> list[str]:
+    """Describe the stored dense variables that do not fit, starting with those of a PyTorch module."""
+    change = module_change(stored, job, reset_or_changed)
+    problems = change.problems()
     for name, move in change.moves.items():
         if move.source:
-            rules = "optimizer", job.dense[name].optimizer, stored.dense[move.source].optimizer
-            found += [f"dense variable {name}: {how}" for how in _describe_mismatches(rules)]
+            optimizer = _Property(
+                "optimizer", job.dense[name].optimizer, stored.dense[move.source].optimizer
+            )
+            problems += [f"dense variable {name}: {how}" for how in _describe_mismatches(optimizer)]
+
+    names = PartNames(stored.features, job.features, reset_or_changed)
+    exempt = {*reset, *dropped_regressions(relabeled, job), *change.replaced}
     for name, variable in sorted(relabeled.dense.items()):
-        if name in reset or name in outdated or name in change.replaced:
+        if name in exempt:
             continue
         if name not in job.dense:
-            found.append(f"dense variable {name} is in the store, not in the job")
+            problems.append(f"dense variable {name} is in the store, not in the job")
             continue
-        before = migrate_dense_description(name, variable)
-        now = job.dense[name]
-        found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
-    return [*label_advice(stored, job), *found] if found else []
+        migrated = migrate_dense_description(name, variable)
+        differences = _dense_differences(migrated, job.dense[name], names)
+        problems += [f"dense variable {name}: {how}" for how in differences]
+    return problems
 
 
 def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
     """Return a recommender's tables that have or get a scorer's embeddings. Their IDs are its catalog."""
     shared = stored.tables.keys() & job.tables.keys()
+    is_recommender = "@neighbors" in shared
+    if not is_recommender:
+        return set()
+
+    def has_embeddings(table: TableDescription) -> bool:
+        # Without a scorer, the table only lists IDs, and has one weight without optimizer state.
+        return (table.width, table.optimizer) != (1, "sgd")
+
     return {
         name
         for name in shared - stored.state_tables
-        for table in (stored.tables[name], job.tables[name])
-        if "@neighbors" in shared and (table.width, table.optimizer) != (1, "sgd")
+        if has_embeddings(stored.tables[name]) or has_embeddings(job.tables[name])
     }
 
 
@@ -130,18 +187,18 @@ def dropped_raw_id_slots(
 
     reset: The result of expand_reset_names(). kept: The slots whose strings the job keeps.
     """
-    names = filter_name_tables(stored.tables)
-    rows = {
-        slot: {name, f"{name}.{slot}"}
+    name_tables = filter_name_tables(stored.tables)
+    is_slot_reset = {
+        slot: name in reset or f"{name}.{slot}" in reset
         for name, table in stored.tables.items()
-        if name not in names
+        if name not in name_tables
         for slot in table.slots
     }
     return frozenset(
         f"{table}.{slot}"
-        for table in names
+        for table in name_tables
         for slot in stored.tables[table].slots
-        if slot not in kept or not rows.get(slot, set()).isdisjoint(reset)
+        if slot not in kept or is_slot_reset.get(slot, False)
     )
 
 
@@ -152,35 +209,34 @@ def _dense_differences(
         return []
 
     fits = can_adapt_dense(stored, job, names)
-    is_as_large = stored.shape == job.shape
-    if is_as_large and not fits:
+    has_same_shape = stored.shape == job.shape
+    if has_same_shape and not fits:
         return ["its stored weights were trained on none of the job's current inputs"]
-    shapes = () if fits else (("shape", list(job.shape), list(stored.shape)),)
-    sizes = (("optimizer state", job.state_size, stored.state_size),)
-    return _describe_mismatches(
-        *shapes,
-        ("optimizer", job.optimizer, stored.optimizer),
-        *(sizes if is_as_large or not fits else ()),
-    )
+
+    shape = _Property("shape", list(job.shape), list(stored.shape))
+    optimizer = _Property("optimizer", job.optimizer, stored.optimizer)
+    state = _Property("optimizer state", job.state_size, stored.state_size, is_derived=True)
+    if not fits:
+        return _describe_mismatches(shape, optimizer, state)
+    if has_same_shape:
+        return _describe_mismatches(optimizer, state)
+    return _describe_mismatches(optimizer)
 
 
 def _table_differences(stored: TableDescription, job: TableDescription) -> list[str]:
     return _describe_mismatches(
-        ("width", job.width, stored.width),
-        ("optimizer", job.optimizer, stored.optimizer),
-        ("optimizer state per row", job.state_width, stored.state_width),
-        ("initializer", job.initializer, stored.initializer),
+        _Property("width", job.width, stored.width),
+        _Property("optimizer", job.optimizer, stored.optimizer),
+        _Property("optimizer state per row", job.state_width, stored.state_width, is_derived=True),
+        _Property("initializer", job.initializer, stored.initializer),
     )
 
 
-def _describe_mismatches(*pairs: tuple[str, object, object]) -> list[str]:
-    """Return a sentence for each (property, job value, stored value) that differs.
-
-    The optimizer state size is mentioned only if it is the sole difference, since the others imply it.
-    """
-    changed = [(what, now, before) for what, now, before in pairs if now != before]
+def _describe_mismatches(*properties: _Property) -> list[str]:
+    """Return a sentence for each property that differs. A derived one is mentioned only if no other differs."""
+    changed = [entry for entry in properties if entry.in_job != entry.in_store]
     return [
-        f"{what} is {now} in the job, {before} in the store"
-        for what, now, before in changed
-        if len(changed) == 1 or not what.startswith("optimizer state")
+        f"{entry.name} is {entry.in_job} in the job, {entry.in_store} in the store"
+        for entry in changed
+        if len(changed) == 1 or not entry.is_derived
     ]

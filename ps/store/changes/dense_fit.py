@@ -37,7 +37,10 @@ _NEARLY_ZERO = 1e-8
 
 
 class PartNames:
-    """A lookup of the name under which a checkpoint stores each feature's slice of a dense variable."""
+    """A lookup of the name under which a checkpoint stores each feature's slice of a dense variable.
+
+    A slice has the name of its feature. If a feature has several slices, a qualifier and a tab precede that name.
+    """
 
     def __init__(
         self, stored: Features | None, job: Features | None, reset: Collection[str]
@@ -54,10 +57,10 @@ class PartNames:
 
     def stored_name(self, part: str) -> str | None:
         """Return the checkpoint's name for a feature's slice of a dense variable, or None if it is reset."""
-        made, tab, feature = part.rpartition("\t")
+        qualifier, tab, feature = part.rpartition("\t")
         if feature in self._reset:
             return None
-        return f"{made}{tab}{self._names.get(feature, feature)}"
+        return f"{qualifier}{tab}{self._names.get(feature, feature)}"
 
 
 class _RegressionMove(NamedTuple):
@@ -92,24 +95,29 @@ class DenseFit:
         self._shifts = change.shifts
         self._names = names
         self._seed = specs[0].seed if specs else 0
+
         self._fits: dict[str, tuple[DenseSpec, Move]] = {}
         self._regressions: dict[str, _RegressionMove] = {}
         for spec in (variable for shard in specs for variable in shard.dense):
             if move := change.moves.get(spec.name):
                 self._fits[spec.name] = replace(spec, held=None), move
-            before = None if spec.name in change.replaced else stored.dense.get(spec.name)
-            if before is not None and before.optimizer == spec.optimizer.name == REGRESSION:
-                if moved := _move_regression(before, spec, names):
-                    self._regressions[spec.name] = moved
-                continue
+            if spec.name in stored.dense and spec.name not in change.replaced:
+                self._plan_variable(stored.dense[spec.name], spec)
 
-            axes = None if before is None else _axis_mappings(before, spec, names)
-            if before is None or axes is None:
-                continue
-            extents = zip(before.shape, spec.shape, axes, strict=True)
-            is_current = migrate_dense_description(spec.name, before) is before
-            if not is_current or not all(_is_identity_mapping(*along) for along in extents):
-                self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, [])
+    def _plan_variable(self, stored: DenseDescription, spec: DenseSpec) -> None:
+        """Record how a stored variable's parts move, unless it fits as it is or cannot be adapted."""
+        if stored.optimizer == spec.optimizer.name == REGRESSION:
+            if moved := _move_regression(stored, spec, self._names):
+                self._regressions[spec.name] = moved
+            return
+
+        axes = _axis_mappings(stored, spec, self._names)
+        if axes is None:
+            return
+        is_in_place = all(map(_is_identity_mapping, stored.shape, spec.shape, axes))
+        needs_migration = migrate_dense_description(spec.name, stored) is not stored
+        if needs_migration or not is_in_place:
+            self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, zeroed=[])
 
     @property
     def changed_variables(self) -> frozenset[str]:
@@ -128,10 +136,12 @@ class DenseFit:
 
     def convert(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
         """Return stored variables in the job's layout. A changed module needs all of its variables at once."""
-        stored, weights = dict(stored), {name: value.weights for name, value in stored.items()}
+        stored = dict(stored)
+        weights = {name: value.weights for name, value in stored.items()}
         shifts = self._shifts(weights) if self._shifts else {}
         for name in shifts.keys() & stored.keys():
             stored[name] = replace(stored[name], weights=weights[name] + shifts[name])
+
         dense = {name: value for name, value in stored.items() if name not in self._replaced}
         for name, (spec, move) in self._fits.items():
             if move.source is None:
@@ -148,49 +158,52 @@ class DenseFit:
             return self._regressions[name].apply(stored)
         if name not in self._fits:
             return stored
+
         spec, move = self._fits[name]
-        into, out_of = (np.ix_(*(axis[side] for axis in move.axes)) for side in (0, 1))
-        begun = self._initial_value(spec, move)
+        new_indexes = np.ix_(*(axis.new for axis in move.axes))
+        stored_indexes = np.ix_(*(axis.stored for axis in move.axes))
+        fitted = self._initial_value(spec, move)
         if not stored.state.size:  # migrated quantiles keep their empty sketches
-            begun.weights[into] = stored.weights[out_of]
-            return begun
+            fitted.weights[new_indexes] = stored.weights[stored_indexes]
+            return fitted
+
         for new, old in zip(
-            _weights_and_state_views(begun, spec),
+            _weights_and_state_views(fitted, spec),
             _weights_and_state_views(stored, spec),
             strict=True,
         ):
-            new[into] = old[out_of]
-        by_element = _states_per_weight(spec)
+            new[new_indexes] = old[stored_indexes]
+
         # The remaining state, such as the step count, belongs to the whole variable.
-        begun.state[by_element * begun.weights.size :] = stored.state[
-            by_element * stored.weights.size :
-        ]
-        return begun
+        states = _states_per_weight(spec)
+        fitted.state[states * fitted.weights.size :] = stored.state[states * stored.weights.size :]
+        return fitted
 
     def _initial_value(self, spec: DenseSpec, move: Move) -> DenseDelta:
         """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
         # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.dense.store import DenseStore
 
-        if (initial := spec.initial if move.initial is None else move.initial) is not None:
-            spec = replace(spec, initial=(initial := initial.reshape(spec.shape).copy()))
+        initial = spec.initial if move.initial is None else move.initial
+        if initial is not None:
+            initial = initial.reshape(spec.shape).copy()
+            spec = replace(spec, initial=initial)
             for axis, indexes in move.zeroed:
                 initial.swapaxes(0, axis)[indexes] *= _NEARLY_ZERO
-        begun, at_zero = (
-            DenseStore([variant], self._seed).export()[spec.name]
-            for variant in (spec, replace(spec, init_scale=None))
-        )
+
+        variable = DenseStore([spec], self._seed).export()[spec.name]
+        zeroed = DenseStore([replace(spec, init_scale=None)], self._seed).export()[spec.name]
         for axis, parts in enumerate(spec.parts):
             for name, begin, extent in _with_start_offsets(parts or ()):
                 if self._names.is_numeric_input(name):
-                    here = (slice(None),) * axis + (slice(begin, begin + extent),)
+                    part_index = (slice(None),) * axis + (slice(begin, begin + extent),)
                     for new, zero in zip(
-                        _weights_and_state_views(begun, spec),
-                        _weights_and_state_views(at_zero, spec),
+                        _weights_and_state_views(variable, spec),
+                        _weights_and_state_views(zeroed, spec),
                         strict=True,
                     ):
-                        new[here] = zero[here]
-        return begun
+                        new[part_index] = zero[part_index]
+        return variable
 
 
 def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
@@ -207,10 +220,9 @@ def _move_regression(
     positions: dict[str | None, int] = {name: at for at, name in enumerate(inputs)}
     sources = [positions.get(names.stored_name(name)) for name in _regression_inputs(job.parts)]
 
-    is_as_large = stored.shape == job.shape and stored.state_size == job.optimizer.state_width(
-        job.size
-    )
-    if is_as_large and sources == [*range(len(inputs))]:
+    state_size = job.optimizer.state_width(job.size)
+    has_same_size = stored.shape == job.shape and stored.state_size == state_size
+    if has_same_size and sources == [*range(len(inputs))]:
         return None
     return _RegressionMove(cast("StackedRegression", job.optimizer), len(inputs), sources)
 
@@ -228,17 +240,19 @@ def _axis_mappings(
     """Return the index mapping of each axis, or None if the variable cannot be adapted."""
     if len(stored.shape) != len(job.shape):
         return None
+
     axes = []
-    whole = (None,) * len(job.shape)
-    for extent_before, extent, before, parts in zip(
-        stored.shape, job.shape, stored.parts or whole, job.parts or whole, strict=True
+    no_parts = (None,) * len(job.shape)
+    for stored_extent, extent, stored_parts, parts in zip(
+        stored.shape, job.shape, stored.parts or no_parts, job.parts or no_parts, strict=True
     ):
-        if before is None or parts is None:
-            if extent_before != extent:
+        if stored_parts is None or parts is None:
+            if stored_extent != extent:
                 return None
             axes.append(AxisMatch(np.arange(extent), np.arange(extent)))
             continue
-        axis = _match_axis(before, parts, names)
+
+        axis = _match_axis(stored_parts, parts, names)
         if axis is None:
             return None
         axes.append(axis)
@@ -247,21 +261,22 @@ def _axis_mappings(
 
 def _match_axis(stored: Parts, job: Parts, names: PartNames) -> AxisMatch | None:
     """Return the new and old indexes of the features in both layouts, or None if incompatible."""
-    before = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
-    into = []
-    out_of = []
+    stored_ranges = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
+    new_indexes = []
+    stored_indexes = []
     for name, begin, extent in _with_start_offsets(job):
         old = names.stored_name(name)
-        if old is None or old not in before:
+        if old is None or old not in stored_ranges:
             continue
-        old_begin, old_extent = before[old]
+        old_begin, old_extent = stored_ranges[old]
         if extent != old_extent:
             return None
-        into.append(np.arange(begin, begin + extent))
-        out_of.append(np.arange(old_begin, old_begin + extent))
-    if not into:
+        new_indexes.append(np.arange(begin, begin + extent))
+        stored_indexes.append(np.arange(old_begin, old_begin + extent))
+
+    if not new_indexes:
         return None
-    return AxisMatch(np.concatenate(into), np.concatenate(out_of))
+    return AxisMatch(np.concatenate(new_indexes), np.concatenate(stored_indexes))
 
 
 def _with_start_offsets(parts: Parts) -> Iterator[tuple[str, int, int]]:
@@ -277,6 +292,7 @@ def _is_identity_mapping(extent_before: int, extent: int, axis: AxisMatch) -> bo
 
 
 def _states_per_weight(spec: DenseSpec) -> int:
+    """Return by how many floats the optimizer state grows with each further weight."""
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 

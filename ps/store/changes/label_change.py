@@ -8,7 +8,7 @@ from trilith.base.units import WarningMessage
 from trilith.ps.features import renamed_features
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from trilith.ps.features import FeatureDescription
     from trilith.ps.labels import LabelTarget
@@ -48,6 +48,7 @@ def label_sources(stored: ModelDescription, job: ModelDescription) -> tuple[int 
     knows_columns = all(target.column for target in stored.label_targets)
     certain = [pair for pair in same_name if pair in same_quantity or not knows_columns]
 
+    # Take the pairs in the order of their evidence, and use each label at most once.
     positions: dict[str, int] = {}
     for new, old in (*certain, *same_quantity, *same_name):
         position = stored.labels.index(old)
@@ -76,6 +77,7 @@ def redefined_labels(stored: ModelDescription, job: ModelDescription) -> dict[st
     for name, stored_name in kept.items():
         before = stored.targets_by_label[stored_name]
         now = job.targets_by_label[name]
+        # Compare conditions by their stored names, and ignore the keys that the checkpoint lacks.
         if now.given is not None:
             now = now._replace(given=kept.get(now.given, ""))
         if before.column is None:
@@ -98,7 +100,8 @@ def describe_label_changes(stored: ModelDescription, job: ModelDescription) -> l
         notes.append(f"labels added: {', '.join(added)}; they start untrained")
     if removed := [name for name in stored.labels if name not in kept.values()]:
         notes.append(f"labels removed: {', '.join(removed)}; their own weights are dropped")
-    if [*kept.values()] != [name for name in stored.labels if name not in removed]:
+    stored_order = [name for name in stored.labels if name not in removed]
+    if list(kept.values()) != stored_order:
         notes.append(f"labels reordered: {', '.join(job.labels)}; each keeps its weights")
 
     # The targets that are recovered from the checkpoint of an earlier release are partly assumed.
@@ -137,39 +140,60 @@ def renamed_inputs(stored: ModelDescription, job: ModelDescription) -> dict[str,
 
 
 def renamed_counts(stored: ModelDescription, job: ModelDescription) -> dict[str, str]:
-    """Map the statistics and pair counts of renamed labels and features to their stored names."""
+    """Map the statistics and pair counts of renamed labels and features to their stored names.
+
+    A count's name consists of the features that it counts by, a label, and a measure:
+
+        "user & item click rate 1h" = "user & item " + "click " + "rate 1h"
+
+    Its stored name therefore has the stored names of those features and of that label, and the same measure.
+    """
     stored_names = {feature.name for feature in stored.features or ()}
     counts = [entry for entry in job.features or () if entry.kind in COUNT_KINDS]
     features = renamed_features(stored.features or (), job.features or ())
-    # A label's name may start with that of another, so the longest is tried first.
-    labels = sorted(kept_labels(stored, job).items(), key=lambda pair: -len(pair[0]))
+    labels = kept_labels(stored, job)
 
     renamed = {}
     for count in counts:
-        ending = count.name.removeprefix(_key_prefix(count, {}))
-        for label, stored_label in labels:
-            prefix = _label_prefix(count, label, job)
-            measure = ending.removeprefix(prefix)
-            # A mean is named after a column, which may have the name of a label.
-            if ending.startswith(prefix) and not measure.startswith("mean "):
-                ending = _label_prefix(count, stored_label, stored) + measure
-                break
-
-        stored_name = _key_prefix(count, features) + ending
+        label, measure = _split_count_name(count, labels, job)
+        stored_label = "" if label is None else _label_prefix(count, labels[label], stored)
+        stored_name = _key_prefix(count, features) + stored_label + measure
         if stored_name in stored_names and stored_name != count.name:
             renamed[count.name] = stored_name
     return renamed
 
 
+def _split_count_name(
+    count: FeatureDescription, labels: Collection[str], job: ModelDescription
+) -> tuple[str | None, str]:
+    """Return the label in a count's name, or None if it has none of `labels`, and the rest of the name."""
+    after_key = count.name.removeprefix(_key_prefix(count, renamed={}))
+
+    # A label's name may start with that of another, so the longest is tried first.
+    for label in sorted(labels, key=len, reverse=True):
+        prefix = _label_prefix(count, label, job)
+        measure = after_key.removeprefix(prefix)
+        # A mean is named after a column, which may have the name of a label.
+        is_column_mean = measure.startswith("mean ")
+        if after_key.startswith(prefix) and not is_column_mean:
+            return label, measure
+    return None, after_key
+
+
 def _key_prefix(count: FeatureDescription, renamed: Mapping[str, str]) -> str:
-    """Return the words before the label in a name such as "user & item click rate 1h", with features renamed."""
-    members = dict(count.settings).get("ids", "").split(", ")
-    *ids, last = (renamed.get(member, member) for member in members)
-    key = " > ".join(ids) if ids and last == "after" else " & ".join([*ids, last])
+    """Return the part of a count's name that lists its features, with those in `renamed` replaced.
+
+    The setting `ids` lists the features. "a, b" gives "a & b ", and the ordered key "a, b, after" gives "a > b ".
+    """
+    ids = dict(count.settings).get("ids", "").split(", ")
+    names = [renamed.get(name, name) for name in ids]
+    is_ordered = len(names) > 1 and names[-1] == "after"
+    key = " > ".join(names[:-1]) if is_ordered else " & ".join(names)
     return f"{key} "
 
 
 def _label_prefix(count: FeatureDescription, label: str, model: ModelDescription) -> str:
+    """Return the label's part of a count's name. Pair counts name their label only if there are several."""
     omits_label = count.kind == _PAIR_COUNT and not model.has_several_labels
     return "" if omits_label else f"{label} "
 

@@ -35,12 +35,17 @@ Sources = tuple[int | None, ...]
 # This optimizer supports only one label, and has a dense variable of its own.
 _KALMAN = "kalman"
 _KALMAN_GAINS = "gains"
-# The part of an initializer's description that counts a row's linear weights.
+# The part of an initializer's description that counts a row's linear weights, such as ", first 2 at 0" for two labels.
+# Checkpoints store an initializer only as this text.
 _LEADING_ZEROS = re.compile(r", first \d+ at 0$")
 
 
 class _OwnedVariable(NamedTuple):
-    """The name of a label's own variable in a model with one label, if it has one, and with several."""
+    """A dense variable of which each label has its own.
+
+    single: Its name in a model with one label, or None if such a model lacks it.
+    template: Its name in a model with several labels, with {} for the label, as in "click.linear".
+    """
 
     single: str | None
     template: str
@@ -52,10 +57,9 @@ class _OwnedVariable(NamedTuple):
 _STACKING = _OwnedVariable("stacking", "stacking:{}")
 _STAGE_VARIABLES = (
     _STACKING,
-    *(
-        _OwnedVariable(stage, stage + ":{}")
-        for stage in ("platt_scaling", "floor", "labels.extremes")
-    ),
+    _OwnedVariable("platt_scaling", "platt_scaling:{}"),
+    _OwnedVariable("floor", "floor:{}"),
+    _OwnedVariable("labels.extremes", "labels.extremes:{}"),
 )
 _GATE = _OwnedVariable(None, "{}.gate")
 _DEEPFM_VARIABLES = (
@@ -110,7 +114,8 @@ def plan_labels(
         return LabelPlan(stored)
 
     renamed = _new_input_names(stored, job)
-    if stored.labels == job.labels and sources == tuple(range(len(sources))):
+    are_labels_unchanged = stored.labels == job.labels and sources == tuple(range(len(sources)))
+    if are_labels_unchanged:
         # Counts are also named after their features, which may have been renamed.
         dense = {name: _with_renamed_inputs(old, renamed) for name, old in stored.dense.items()}
         return LabelPlan(replace(stored, dense=dense))
@@ -168,7 +173,8 @@ def label_advice(stored: ModelDescription, job: ModelDescription) -> list[str]:
         "`labels`, so that it starts untrained and the other labels keep their weights"
         for name in _rescaled_labels(stored, job)
     ]
-    if _GATE.name_in(stored, stored.labels[0]) in stored.dense and not job.has_several_labels:
+    had_experts = _GATE.name_in(stored, stored.labels[0]) in stored.dense
+    if had_experts and not job.has_several_labels:
         advice.append(
             f"the labels {', '.join(stored.labels)} were trained with `experts`, which needs several "
             "labels; keep `experts` and a second label, and give that label `weight: 0`"
@@ -193,6 +199,7 @@ def _rescaled_labels(stored: ModelDescription, job: ModelDescription) -> list[st
 
 
 def _has_module(stored: ModelDescription, job: ModelDescription) -> bool:
+    """Return whether either model is a PyTorch module."""
     return bool(stored.trace or job.trace or job.plan_change)
 
 
@@ -209,9 +216,8 @@ def _new_variable_names(stored: ModelDescription, job: ModelDescription) -> dict
                 names[name] = None if new_label is None else variable.name_in(job, new_label)
 
     if not _rescaled_labels(stored, job):
-        names[statistics_variable(stored.targets_by_label)] = statistics_variable(
-            job.targets_by_label
-        )
+        stored_statistics = statistics_variable(stored.targets_by_label)
+        names[stored_statistics] = statistics_variable(job.targets_by_label)
     if job.has_several_labels and not stored.has_several_labels:
         names[_KALMAN_GAINS] = None
     return {old: new for old, new in names.items() if old in stored.dense}
@@ -226,6 +232,7 @@ def _new_input_names(stored: ModelDescription, job: ModelDescription) -> dict[st
 
 
 def _scorer_logit(model: ModelDescription, label: str) -> str:
+    """Return the name of a label's input to a feed's click regression. A single label is always "click"."""
     return SCORER_LOGIT + (label if model.has_several_labels else "click")
 
 
@@ -285,16 +292,23 @@ def _move_linear_weights(
     result = replace(before, width=now.width, state_width=now.state_width)
     if before.optimizer == _KALMAN:
         result = replace(result, optimizer=now.optimizer)
-    if _LEADING_ZEROS.sub("", before.initializer) == _LEADING_ZEROS.sub("", now.initializer):
+    if _embedding_initializer(before) == _embedding_initializer(now):
         result = replace(result, initializer=now.initializer)
     return MovedColumns(columns, before, result)
+
+
+def _embedding_initializer(table: TableDescription) -> str:
+    """Return a table's initializer without the count of linear weights, which changes with the labels."""
+    return _LEADING_ZEROS.sub("", table.initializer)
 
 
 def _paired_labels(model: ModelDescription) -> list[int]:
     """Return the positions of the labels that have pair counts."""
     if not model.has_several_labels:
         return [0]
-    return [at for at, target in enumerate(model.label_targets) if target.loss == "logistic"]
+    return [
+        position for position, target in enumerate(model.label_targets) if target.loss == "logistic"
+    ]
 
 
 def _move_pair_counts(
@@ -320,6 +334,8 @@ def _move_pair_counts(
 def _move_counters(
     before: TableDescription, now: TableDescription, sources: Sources
 ) -> MovedColumns | None:
+    """Move the columns of windowed counters, if they differ in nothing but their number of outcomes."""
+    # A state table's description has its merge rule in the field `optimizer`.
     old = WindowedCounters.from_stored(before.optimizer)
     new = WindowedCounters.from_stored(now.optimizer)
     if old is None or new is None or replace(old, outcomes=new.outcomes) != new:

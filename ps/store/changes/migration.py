@@ -23,13 +23,15 @@ if TYPE_CHECKING:
 
 def migrate_table(name: str, table: TableDescription) -> TableDescription:
     """Return the description that a stored table has after its migration, if it needs one."""
-    if (counters := WindowedCounters.from_stored(table.optimizer)) is not None:
+    # A state table's description has its merge rule in the field `optimizer`.
+    counters = WindowedCounters.from_stored(table.optimizer)
+    if counters is not None:
         return replace(table, width=counters.width, optimizer=counters.stored_as)
-    if (
-        table.optimizer == "sgd"
-        and (width := width_with_sort_keys(name, table.width)) > table.width
-    ):
-        return replace(table, width=width, optimizer=LATEST)
+
+    if table.optimizer == "sgd":  # the stored name of the rule Overwrite
+        width = width_with_sort_keys(name, table.width)
+        if width > table.width:
+            return replace(table, width=width, optimizer=LATEST)
     return table
 
 

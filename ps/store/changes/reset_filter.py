@@ -74,6 +74,7 @@ class ResetFilter:
         self._renewed = {table.name: table for table in renewed}
         self._seed = seed
         self.reslices = reslices
+
         self._slots: dict[str, list[int]] = {}
         for name in sorted(self._names):
             table, _, slot = name.rpartition(".")
@@ -119,14 +120,16 @@ class ResetFilter:
 
             weights = Table(spec, seed=self._seed).pull(rows.fids)
             rows = replace(rows, weights=weights, state=initial_state(spec.optimizer, weights))
+
         slots = self._slots.get(table)
         if slots is None:
             return rows
-        kept, removed = (
-            ~np.isin(fids >> _SLOT_SHIFT, np.array(slots, dtype=np.uint64))
-            for fids in (rows.fids, rows.removed)
-        )
-        return rows if kept.all() and removed.all() else select_rows(rows, kept, removed)
+        reset_slots = np.array(slots, dtype=np.uint64)
+        keeps_row = ~np.isin(rows.fids >> _SLOT_SHIFT, reset_slots)
+        keeps_removal = ~np.isin(rows.removed >> _SLOT_SHIFT, reset_slots)
+        if keeps_row.all() and keeps_removal.all():
+            return rows
+        return select_rows(rows, keeps_row, keeps_removal)
 
     def filter_pieces(
         self, pieces: Iterable[tuple[str, TableDelta]]
@@ -188,55 +191,73 @@ def build_reset_filter(
     resumes: Whether the reset tables of a feed's scorer keep the IDs of unchanged features.
     """
     stored = manifest.description
-    if not specs:
-        return ResetFilter(expand_reset_names(stored, reset))
-    names = PartNames(stored.features, specs[0].features, reset)
     dropped = expand_reset_names(stored, reset)
+    if not specs:
+        return ResetFilter(dropped)
+
     job = describe_model(specs)
-    renewed = []
-    seed = specs[0].seed
-    if resumes and (tables := scorer_tables(stored, job) & dropped):
-        changed = feature_differences(stored.features or (), job.features or ())
-        same = {f.reset_name for f in job.features or () if f.in_use and f.name not in changed}
-        slots = {f"{name}.{slot}" for name in tables for slot in stored.tables[name].slots}
-        dropped = (dropped - tables) | (slots - same)
-        renewed = [table for table in specs[0].tables if table.name in tables]
-    kept = {
-        policy.slot
-        for table in specs[0].tables
-        if filter_name_tables([table.name])
-        for policy in table.slots
-    }
-    dropped |= dropped_raw_id_slots(stored, dropped, kept)
-    if not kept:
-        dropped |= {*filter_name_tables(stored.tables)}
+    renewed = scorer_tables(stored, job) & dropped if resumes else set()
+    if renewed:
+        dropped = (dropped - renewed) | _outdated_slots(stored, job, renewed)
+    dropped |= _dropped_id_strings(stored, specs[0], dropped)
 
     plan = plan_labels(stored, job, reset)
     labels = _label_fit(plan, specs)
     dropped |= dropped_regressions(plan.result, job)
 
     change = module_change(stored, describe_model(specs[:1]), reset)
+    names = PartNames(stored.features, specs[0].features, reset)
     fit = DenseFit(plan.result, specs, names, change)
-    before = _sliced_variables(stored)
-    now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
-    moved = ((before ^ now) | (before & fit.changed_variables)) & (stored.dense.keys() - dropped)
-    needs_all_variables = change.moves or change.replaced or labels or fit.changes_regressions
-    reslices = bool((len(manifest.shards) > 1 and moved) or needs_all_variables)
-    widths = {
-        name: new.width
-        for name, table in stored.tables.items()
-        if (new := migrate_table(name, table)).width != table.width
+
+    # Weights move between shards if a variable starts or stops being sliced, or if a sliced one is adapted.
+    was_sliced = _sliced_variables(stored)
+    sliced = {
+        variable.name for spec in specs for variable in spec.dense if variable.held is not None
     }
+    resliced = (was_sliced ^ sliced) | (was_sliced & fit.changed_variables)
+    kept_variables = stored.dense.keys() - dropped
+    moves_between_shards = len(manifest.shards) > 1 and bool(resliced & kept_variables)
+    needs_all_variables = bool(change.moves or change.replaced or labels or fit.changes_regressions)
+
     return ResetFilter(
         dropped,
         fit,
-        sliced=now,
-        reslices=reslices,
-        widths=widths,
-        renewed=renewed,
-        seed=seed,
+        sliced=sliced,
+        reslices=moves_between_shards or needs_all_variables,
+        widths=_migrated_widths(stored),
+        renewed=[table for table in specs[0].tables if table.name in renewed],
+        seed=specs[0].seed,
         labels=labels,
     )
+
+
+def _outdated_slots(
+    stored: ModelDescription, job: ModelDescription, tables: Collection[str]
+) -> set[str]:
+    """Return the stored slots (TABLE.SLOT) of these tables whose features were removed or changed."""
+    features = job.features or ()
+    changed = feature_differences(stored.features or (), features)
+    unchanged_slots = {
+        feature.reset_name for feature in features if feature.in_use and feature.name not in changed
+    }
+    slots = {f"{name}.{slot}" for name in tables for slot in stored.tables[name].slots}
+    return slots - unchanged_slots
+
+
+def _dropped_id_strings(
+    stored: ModelDescription, spec: ShardSpec, dropped: Collection[str]
+) -> frozenset[str]:
+    """Return the slots of original ID strings that the job discards, and their tables if it keeps none."""
+    name_tables = [table for table in spec.tables if filter_name_tables([table.name])]
+    kept_slots = {policy.slot for table in name_tables for policy in table.slots}
+    slots = dropped_raw_id_slots(stored, dropped, kept_slots)
+    return slots if kept_slots else slots.union(filter_name_tables(stored.tables))
+
+
+def _migrated_widths(stored: ModelDescription) -> dict[str, int]:
+    """Return the new width of each table whose migration changes it."""
+    widths = {name: migrate_table(name, table).width for name, table in stored.tables.items()}
+    return {name: width for name, width in widths.items() if width != stored.tables[name].width}
 
 
 def _label_fit(plan: LabelPlan, specs: Sequence[ShardSpec]) -> LabelFit | None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, TableDelta
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.description import ModelDescription
+    from trilith.ps.store.description import DenseDescription, ModelDescription
     from trilith.ps.store.manifest import Manifest
 
 _ONLY_THE_RANKER = (
@@ -85,91 +85,110 @@ def transfer_differences(
     left_out: list[str] = []
     if stored.features is not None and job.features is not None:
         restarted |= feature_differences(stored.features, job.features, reset)
-        in_job = {feature.name for feature in job.features if feature.in_use}
-        in_job |= set(renamed_inputs(stored, job).values())
-        rows = {feature.reset_name for feature in job.features if feature.in_use}
-        left_out += [
-            feature.name
-            for feature in stored.features
-            if feature.name not in in_job
-            and not resumes  # a resumed job keeps the slots of its removed features
-            and (feature.reset_name is None or feature.reset_name not in rows)
-        ]
+        if not resumes:  # a resumed job keeps the slots of its removed features
+            left_out += _left_out_features(stored, job)
+
     relabeled = plan_labels(stored, job, reset).result
     for name, table in relabeled.tables.items():
         if name in stored.state_tables and not resumes:
             continue
-        now = job.tables.get(name)
-        if now is None:
+        job_table = job.tables.get(name)
+        if job_table is None:
             left_out.append(name)
-        elif now.width != table.width:
+        elif job_table.width != table.width:
             restarted[name] = (
-                f"a row has {now.width} weights in the job, {table.width} in the store"
+                f"a row has {job_table.width} weights in the job, {table.width} in the store"
             )
         else:
-            gone = expand_reset_names(stored, {*left_out, *restarted, *reset})
+            reported = expand_reset_names(stored, {*left_out, *restarted, *reset})
+            removed_slots = sorted(table.slots.keys() - job_table.slots.keys())
             left_out += [
-                f"{name}.{slot}"
-                for slot in sorted(table.slots.keys() - now.slots.keys())
-                if f"{name}.{slot}" not in gone
+                f"{name}.{slot}" for slot in removed_slots if f"{name}.{slot}" not in reported
             ]
+
     names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
     change = module_change(stored, job, {*reset, *restarted})
+    unmoved = {name: old for name, old in relabeled.dense.items() if name not in change.replaced}
+    left_out += [name for name in unmoved if name not in job.dense]
     restarted |= change.unfit
-    for name, variable in relabeled.dense.items():
-        if name in change.replaced:
-            continue
-        if name not in job.dense:
-            left_out.append(name)
-        elif not can_adapt_dense(variable, job.dense[name], names):
+    restarted |= _unadaptable_variables(unmoved, job, names)
+
+    not_copied = {*reset, *left_out, *restarted}
+    notes = _changed_slots(stored, job, expand_reset_names(stored, not_copied))
+    is_recommender = "@neighbors" in stored.state_tables
+    if is_recommender and not resumes:
+        notes += (_ONLY_THE_RANKER,)
+    return TransferDifferences(
+        left_out=tuple(name for name in dict.fromkeys(left_out) if name not in reset),
+        restarted={name: how for name, how in restarted.items() if name not in reset},
+        new_state=_optimizer_changes(relabeled, job, not_copied),
+        changed=(*notes, *describe_label_changes(stored, job), *change.notes),
+    )
+
+
+def _left_out_features(stored: ModelDescription, job: ModelDescription) -> list[str]:
+    """Return the stored features that the job has under no name, and whose slots it does not use."""
+    features = [feature for feature in job.features or () if feature.in_use]
+    kept_names = {feature.name for feature in features} | set(renamed_inputs(stored, job).values())
+    used_slots = {feature.reset_name for feature in features} - {None}
+    return [
+        old.name
+        for old in stored.features or ()
+        if old.name not in kept_names and old.reset_name not in used_slots
+    ]
+
+
+def _unadaptable_variables(
+    stored: Mapping[str, DenseDescription], job: ModelDescription, names: PartNames
+) -> dict[str, str]:
+    """Map each of the job's dense variables that cannot use its stored weights to the reason."""
+    reasons = {}
+    for name, variable in stored.items():
+        if name in job.dense and not can_adapt_dense(variable, job.dense[name], names):
             shapes = (
                 f"{list(job.dense[name].shape)} in the job, {list(variable.shape)} in the store"
             )
-            restarted[name] = f"its inputs or its shape have changed: {shapes}"
-    done = {*reset, *left_out, *restarted}
-    notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables and not resumes else ()
-    changes = (*describe_label_changes(stored, job), *change.notes)
-    return TransferDifferences(
-        tuple(name for name in dict.fromkeys(left_out) if name not in reset),
-        {name: how for name, how in restarted.items() if name not in reset},
-        _optimizer_changes(relabeled, job, done),
-        _changed_slots(stored, job, expand_reset_names(stored, done)) + notes + changes,
-    )
+            reasons[name] = f"its inputs or its shape have changed: {shapes}"
+    return reasons
 
 
 def _optimizer_changes(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> dict[str, str]:
-    dense = {
-        name: migrate_dense_description(name, variable) for name, variable in stored.dense.items()
-    }
-    pairs = {
-        name: (entry.optimizer, of[name].optimizer)
-        for before, of in ((stored.tables, job.tables), (dense, job.dense))
-        for name, entry in before.items()
-        if name in of and name not in reset and name not in stored.state_tables
-    }
+    """Describe each copied table and dense variable whose optimizer differs, by name."""
+    optimizers = {}
+    for name, table in stored.tables.items():
+        if name in job.tables:
+            optimizers[name] = (table.optimizer, job.tables[name].optimizer)
+    for name, variable in stored.dense.items():
+        if name in job.dense:
+            migrated = migrate_dense_description(name, variable)
+            optimizers[name] = (migrated.optimizer, job.dense[name].optimizer)
+
     return {
         name: f"the optimizer is {now} in the job, {before} in the store"
-        for name, (before, now) in pairs.items()
-        if before != now
+        for name, (before, now) in optimizers.items()
+        if before != now and name not in reset and name not in stored.state_tables
     }
 
 
 def _changed_slots(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> tuple[str, ...]:
-    described = {
-        name: prefix_feature_names(job.features, name, table.slots)
-        for name, table in job.tables.items()
-    }
-    return tuple(
-        f"changed settings for {described[name][slot]}; previously {settings}"
-        for name, table in sorted(stored.tables.items())
-        if name in job.tables and name not in stored.state_tables and name not in reset
-        for slot, settings in sorted(table.slots.items())
-        if f"{name}.{slot}" not in reset and job.tables[name].slots.get(slot, settings) != settings
-    )
+    """Return a message for each copied slot whose TTL, admission or learning rate differs."""
+    messages = []
+    for name, table in sorted(stored.tables.items()):
+        is_copied = name in job.tables and name not in stored.state_tables and name not in reset
+        if not is_copied:
+            continue
+
+        job_slots = job.tables[name].slots
+        described = prefix_feature_names(job.features, name, job_slots)
+        for slot, settings in sorted(table.slots.items()):
+            has_changed = slot in job_slots and job_slots[slot] != settings
+            if has_changed and f"{name}.{slot}" not in reset:
+                messages.append(f"changed settings for {described[slot]}; previously {settings}")
+    return tuple(messages)
 
 
 def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> bool:
@@ -178,7 +197,7 @@ def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> 
     now = job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
         return False
-    return not dropped_regressions(stored, job) - {"floor"}
+    return dropped_regressions(stored, job) <= {"floor"}
 
 
 def _removed_features(stored: ModelDescription, job: ModelDescription) -> set[str]:
@@ -212,6 +231,7 @@ class TransferFilter(ResetFilter):
 
         stored = plan_labels(manifest.description, job, reset).result
         dropped = set(reset)
+        # The stacked regressions and their pair counts are either both copied or both dropped.
         if PAIRS in self._excluded_tables:
             only_removes = dropped <= _removed_features(stored, job)
             if only_removes and _can_keep_stacked_model(stored, job):

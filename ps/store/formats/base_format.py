@@ -77,9 +77,13 @@ class BaseTable:
     def rows_between(self, first_bucket: int, end_bucket: int) -> float:
         """Estimate the rows in the buckets [first_bucket, end_bucket), assuming an even spread."""
         rows = 0.0
-        for s in self.sections:
-            shared = min(end_bucket, s.end_bucket) - max(first_bucket, s.first_bucket)
-            rows += s.rows * max(0, shared) / (s.end_bucket - s.first_bucket)
+        for section in self.sections:
+            shared_buckets = min(end_bucket, section.end_bucket) - max(
+                first_bucket, section.first_bucket
+            )
+            rows += (
+                section.rows * max(0, shared_buckets) / (section.end_bucket - section.first_bucket)
+            )
         return rows
 
 
@@ -144,33 +148,32 @@ def _prelude_for_version(version: int) -> bytes:
     return bare + xxhash.xxh3_128_digest(bare)
 
 
-def check_prelude(name: str, found: bytes) -> None:
+def check_prelude(name: str, prelude: bytes) -> None:
     """Check a snapshot file's first bytes. Raises CorruptFileError, or ForeignFileError for another version."""
-    if found == current_file_prefix():
+    if prelude == current_file_prefix():
         return
-    if len(found) == PRELUDE_BYTES:
-        magic, version, _, _ = _PRELUDE.unpack(found)
-        if magic == _MAGIC and found == _prelude_for_version(version):
+    if len(prelude) == PRELUDE_BYTES:
+        magic, version, _, _ = _PRELUDE.unpack(prelude)
+        if magic == _MAGIC and prelude == _prelude_for_version(version):
             raise ForeignFileError(name, version, VERSION)
-    raise CorruptFileError(name, f"is not a base snapshot: it begins with {found[:4]!r}")
+    raise CorruptFileError(name, f"is not a base snapshot: it begins with {prelude[:4]!r}")
 
 
 def encode_footer(footer: Footer) -> bytes:
     """Serialize the footer and trailer that end a base snapshot file."""
+    tables = []
+    for name, table in footer.tables.items():
+        sections = [
+            [section.end_bucket, section.rows, section.checksum] for section in table.sections
+        ]
+        tables.append([name, table.width, table.state_width, sections])
+
     packed = msgpack.packb(
         [
             footer.model,
             footer.shard,
             *footer.cursor,
-            [
-                [
-                    name,
-                    table.width,
-                    table.state_width,
-                    [[s.end_bucket, s.rows, s.checksum] for s in table.sections],
-                ]
-                for name, table in footer.tables.items()
-            ],
+            tables,
             footer.header_bytes,
             footer.header_checksum,
         ]
@@ -204,6 +207,7 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
         unpacked = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise CorruptFileError(name, f"its footer is invalid: {error}") from error
+
     fields = FieldReader(name, unpacked, "its footer", 7)
     footer = Footer(
         model=fields.read_str(),
@@ -213,6 +217,7 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
         header_bytes=fields.read_int(),
         header_checksum=_read_checksum(fields),
     )
+
     expected = footer.header_offset + padded_size(footer.header_bytes) + len(packed) + TRAILER_BYTES
     if file_bytes != expected:
         raise CorruptFileError(
@@ -226,6 +231,7 @@ def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
     for name, table in footer.read_named_entries("footer table", 4):
         width = table.read_int(most=_MAX_WIDTH)
         state_width = table.read_int(most=_MAX_WIDTH)
+
         sections = []
         first = 0
         for section in table.read_entries("footer section", 3):
@@ -241,6 +247,7 @@ def _read_tables(footer: FieldReader) -> Iterator[tuple[str, BaseTable]]:
             )
             offset += size
             first = end
+
         if first != BUCKETS:
             raise table.corruption_error(f"{name!r} ends early, at bucket {first}")
         yield name, BaseTable(width, state_width, tuple(sections))
@@ -254,9 +261,9 @@ def _footer_checksum(packed: bytes) -> bytes:
 
 
 def _read_checksum(fields: FieldReader) -> bytes:
-    found = fields.read_bytes()
-    if len(found) != CHECKSUM_BYTES:
+    checksum = fields.read_bytes()
+    if len(checksum) != CHECKSUM_BYTES:
         raise fields.corruption_error(
-            f"has a checksum of {len(found)} bytes, expected {CHECKSUM_BYTES}"
+            f"has a checksum of {len(checksum)} bytes, expected {CHECKSUM_BYTES}"
         )
-    return found
+    return checksum

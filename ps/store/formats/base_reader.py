@@ -48,10 +48,10 @@ class FileRanges:
 
     def read_into(self, offset: int, buffer: U8) -> None:
         """Fill a contiguous uint8 buffer with the bytes at `offset`."""
-        found = self._location.read_into(self.name, offset, buffer.data)
-        if found != buffer.size:
+        read_bytes = self._location.read_into(self.name, offset, buffer.data)
+        if read_bytes != buffer.size:
             raise CorruptFileError(
-                self.name, f"the file is truncated after {offset + found:,} bytes"
+                self.name, f"the file is truncated after {offset + read_bytes:,} bytes"
             )
 
 
@@ -79,12 +79,12 @@ class BaseReader:
         self.name = base_name(shard, at)
         self._ranges = FileRanges(location, self.name)
         self._footer = self._read_footer()
-        found = self._footer.cursor
-        if (self._footer.shard, found) != (shard, at):
+        stored = self._footer.cursor
+        if (self._footer.shard, stored) != (shard, at):
             raise CorruptFileError(
                 self.name,
                 f"the file name does not match its content, a snapshot of shard {self._footer.shard} at "
-                f"model version {found.epoch} (fencing token {found.generation})",
+                f"model version {stored.epoch} (fencing token {stored.generation})",
             )
 
     @property
@@ -110,9 +110,11 @@ class BaseReader:
             header = decode_block(raw[:size].data)
         except CorruptBlockError as error:
             raise CorruptFileError(self.name, f"header: {error}") from error
-        found = (header.base, header.model, header.shard, header.cursor)
-        if found != (True, self.model, self._footer.shard, self._footer.cursor):
-            raise CorruptFileError(self.name, f"the snapshot's header and footer disagree: {found}")
+        identity = (header.base, header.model, header.shard, header.cursor)
+        if identity != (True, self.model, self._footer.shard, self._footer.cursor):
+            raise CorruptFileError(
+                self.name, f"the snapshot's header and footer disagree: {identity}"
+            )
         return header
 
     def sections(
@@ -134,18 +136,22 @@ class BaseReader:
             if section.rows and section.first_bucket < end_bucket
             if section.end_bucket > first_bucket
         ]
+
         largest = max((section.size_bytes for _, section in wanted), default=0)
         buffers = [np.empty(largest, dtype=np.uint8) for _ in wanted[:2]]
         if len(wanted) < 2:
             for name, section in wanted:
                 yield self.read_section(name, section, buffers[0])
             return
+
         with ThreadPoolExecutor(1, thread_name_prefix="base-reader") as thread:
-            coming = thread.submit(self.read_section, *wanted[0], buffers[0])
+            next_section = thread.submit(self.read_section, *wanted[0], buffers[0])
             for i in range(len(wanted)):
-                loaded = coming.result()
+                loaded = next_section.result()
                 if i + 1 < len(wanted):
-                    coming = thread.submit(self.read_section, *wanted[i + 1], buffers[(i + 1) % 2])
+                    next_section = thread.submit(
+                        self.read_section, *wanted[i + 1], buffers[(i + 1) % 2]
+                    )
                 yield loaded
 
     def read_rows(
@@ -187,24 +193,25 @@ class BaseReader:
                 self.name, f"the file is too short to be a shard snapshot ({size} bytes)"
             )
         base_format.check_prelude(self.name, self._ranges.read(0, base_format.PRELUDE_BYTES))
+
         tail = self._ranges.read(max(0, size - _TAIL_BYTES), min(size, _TAIL_BYTES))
         trailer = tail[-base_format.TRAILER_BYTES :]
         footer_bytes = base_format.footer_bytes(self.name, trailer, size)
-        wanted = footer_bytes + len(trailer)
-        if wanted > len(tail):
-            tail = self._ranges.read(size - wanted, wanted)
-        packed = tail[len(tail) - wanted : -len(trailer)]
+        needed_bytes = footer_bytes + len(trailer)
+        if needed_bytes > len(tail):
+            tail = self._ranges.read(size - needed_bytes, needed_bytes)
+        packed = tail[len(tail) - needed_bytes : -len(trailer)]
         return base_format.decode_footer(self.name, packed, trailer, size)
 
 
 def _section_views(raw: U8, rows: int, shape: BaseTable) -> TableDelta:
     """Return a section's arrays as views of its bytes."""
-    at = 0
+    offset = 0
     columns: list[npt.NDArray[Any]] = []
     sizes = base_format.column_bytes(rows, shape.width, shape.state_width)
     for size, dtype in zip(sizes, ("<u8", "<u4", "<f4", "<f4"), strict=True):
-        columns.append(raw[at : at + size].view(dtype))
-        at += base_format.padded_size(size)
+        columns.append(raw[offset : offset + size].view(dtype))
+        offset += base_format.padded_size(size)
     return TableDelta(
         fids=columns[0],
         last_seen_s=columns[1],

@@ -78,6 +78,7 @@ class BaseWriter:
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
         rows = sum(piece.fids.size for piece in pieces)
+
         widths = (1, 1, shape.width, shape.state_width)
         sizes = base_format.column_bytes(rows, shape.width, shape.state_width)
         for column, size in enumerate(sizes):
@@ -89,6 +90,7 @@ class BaseWriter:
                     )
                 self._write_bytes(_byte_view(array), checksum)
             self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)
+
         self._add_section(end_bucket, rows, begin, checksum.digest())
 
     def copy_section(self, end_bucket: int, loaded: LoadedSection) -> None:
@@ -103,21 +105,22 @@ class BaseWriter:
         Raises ShapeError if `header` is not that of a base snapshot with this file's shard and model version.
         """
         self._end_table()
-        if (header.base, header.shard, header.cursor) != (
-            True,
-            self._footer.shard,
-            self._footer.cursor,
-        ):
+        is_same_version = (
+            header.shard == self._footer.shard and header.cursor == self._footer.cursor
+        )
+        if not (header.base and is_same_version):
             raise ShapeError(
                 f"cannot finish the file: the header (shard {header.shard}, {header.cursor}) "
                 "belongs to another base snapshot"
             )
+
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
         for part in iter_encoded_chunks(block_header(header)):
             self._write_bytes(part, checksum)
         size = self.written_bytes - begin
         self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)
+
         footer = replace(
             self._footer,
             model=header.model,

@@ -41,7 +41,8 @@ def read_block(location: Location, shard: int, at: Cursor) -> Block:
     Raises CorruptFileError if the file is corrupt or does not match its name, ForeignFileError for another
     format version, FileMissingError or StoreUnavailableError.
     """
-    data = memoryview(location.read(name := block_name(shard, at)))
+    name = block_name(shard, at)
+    data = memoryview(location.read(name))
     with _translate_block_errors(
         name, lambda offset, size: data[offset : offset + size], len(data)
     ):
@@ -85,7 +86,8 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
         raise CorruptFileError(name, str(error)) from error
     except ForeignBlockError as error:
         # The format version is unknown. If the checksum is wrong too, the file is damaged, and not in another format.
-        if len({*compute_and_read_checksum(read, size)}) > 1:
+        computed, stored = compute_and_read_checksum(read, size)
+        if computed != stored:
             raise CorruptFileError(
                 name, "the file is corrupt: it does not match its checksum"
             ) from error
@@ -117,8 +119,8 @@ def write_block(
         nonlocal written
         for part in iter_encoded_chunks(block):
             written += len(part)
-            for at in range(0, len(part), PIECE_BYTES):
-                yield part[at : at + PIECE_BYTES]
+            for offset in range(0, len(part), PIECE_BYTES):
+                yield part[offset : offset + PIECE_BYTES]
                 on_progress()
 
     location.write(block_name(block.shard, block.cursor), iter_counted_parts())

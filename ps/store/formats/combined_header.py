@@ -45,7 +45,13 @@ def combine_shard_headers(
         dense.update({name: value for name, value in header.dense.items() if owns_dense(name)})
         for partition, owner in header.owners.items():
             owners[partition] = max(owner, owners.get(partition, owner))
-    names = {name for header in filters_of for name in header.filters}
+
+    filters = {}
+    for table in sorted({table for header in filters_of for table in header.filters}):
+        of_shards = [header.filters[table] for header in filters_of if table in header.filters]
+        filters[table] = _merge_shard_filters(of_shards)
+
+    ingest_times_us = [header.ingest_us for header in headers if header.ingest_us is not None]
     return replace(
         newest,
         shard=shard,
@@ -53,16 +59,11 @@ def combine_shard_headers(
         generation=at.generation,
         after=None,
         sealed_us=max(header.sealed_us for header in headers),
-        ingest_us=min(
-            (us for us in (h.ingest_us for h in headers) if us is not None), default=None
-        ),
+        ingest_us=min(ingest_times_us, default=None),
         positions=dict(positions),
         tables={},
         dense=dense,
-        filters={
-            name: _merge_shard_filters([h.filters[name] for h in filters_of if name in h.filters])
-            for name in sorted(names)
-        },
+        filters=filters,
         owners=owners,
         counters=_sum_counters([header.counters for header in headers]) if shard == 0 else {},
         examples=max((header.examples for header in filters_of), default=0),
@@ -74,11 +75,13 @@ def combine_shard_headers(
 def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
     if len(filters) == 1:
         return filters[0]
+
     lines = max(counts.total_lines for counts in filters)
     first, *others = (
         counts if counts.total_lines == lines else enlarge_filter_export(counts, lines)
         for counts in filters
     )
+
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
     merged = AdmissionFilter(

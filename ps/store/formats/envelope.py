@@ -62,22 +62,25 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
             name,
             f"the file is corrupt or is not a Trilith file: it begins with {magic!r}, expected {MAGIC!r}",
         )
-    whole = _PRELUDE.size + payload_bytes + _CHECKSUM_BYTES
-    is_known = _OLDEST_VERSION <= version <= VERSION
-    if is_known and len(data) < whole:
+
+    declared_bytes = _PRELUDE.size + payload_bytes + _CHECKSUM_BYTES
+    is_known_version = _OLDEST_VERSION <= version <= VERSION
+    if is_known_version and len(data) < declared_bytes:
         raise CorruptFileError(
-            name, f"the file is truncated: it has {len(data):,} of {whole:,} bytes"
+            name, f"the file is truncated: it has {len(data):,} of {declared_bytes:,} bytes"
         )
+
     content = data[:-_CHECKSUM_BYTES]
     checksum = data[-_CHECKSUM_BYTES:]
-    found = xxhash.xxh3_128_digest(content)
-    if found != checksum:
+    computed = xxhash.xxh3_128_digest(content)
+    if computed != checksum:
         raise CorruptFileError(
             name,
-            f"the file is corrupt: its {len(data)} bytes have checksum {found.hex()}, expected "
+            f"the file is corrupt: its {len(data)} bytes have checksum {computed.hex()}, expected "
             f"{checksum.hex()}",
         )
-    if not is_known:
+
+    if not is_known_version:
         raise ForeignFileError(name, version, VERSION)
     if len(content) - _PRELUDE.size != payload_bytes:
         raise CorruptFileError(
@@ -91,6 +94,7 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
             f"the file is the wrong kind of metadata file: its header has kind {found_kind}, "
             f"expected {int(kind)}",
         )
+
     try:
         payload: object = msgpack.unpackb(
             memoryview(content)[_PRELUDE.size :], use_list=True, strict_map_key=True

@@ -20,8 +20,8 @@ _MOST_STATE_BYTES = 64 << 20
 # Only a feed with several labels has this table. Its metrics cover only its first label.
 _FEED_LABELS = "@label_sums"
 # Without label statistics, a checkpoint does not show the loss of a label, so it is assumed.
-_BINARY = LabelTarget(None, None, "logistic", None)
-_NUMERIC = LabelTarget(None, None, "squared", None)
+_BINARY = LabelTarget(column=None, positive_if=None, loss="logistic", given=None)
+_NUMERIC = LabelTarget(column=None, positive_if=None, loss="squared", given=None)
 
 
 def with_recovered_labels(description: ModelDescription, worker: bytes) -> ModelDescription:
@@ -36,6 +36,7 @@ def with_recovered_labels(description: ModelDescription, worker: bytes) -> Model
 
 
 def _find_labels(description: ModelDescription, worker: bytes) -> dict[str, LabelTarget]:
+    """Look for the labels in the names of variables, a feed's inputs, the saved metrics, and then the recipe."""
     for name in description.dense:
         if labels := parse_statistics_variable(name):
             return labels
@@ -51,7 +52,8 @@ def _find_labels(description: ModelDescription, worker: bytes) -> dict[str, Labe
             return measured
 
     # The recipe has the encoding of a binary label, by its column.
-    encodings = json.loads(description.recipe or "{}").get("labels", {}).get("value") or {}
+    recipe = json.loads(description.recipe or "{}")
+    encodings = recipe.get("labels", {}).get("value") or {}
     return dict.fromkeys(encodings, _BINARY) if len(encodings) == 1 else {}
 
 

@@ -62,12 +62,12 @@ def first_rows(rows: TableDelta, n: int) -> TableDelta:
 def select_rows(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelta:
     """Copy the rows at `places` and the removals at `removed`, each given as indexes or a mask."""
     # take() copies rows of a matrix several times faster than indexing does.
-    at = np.flatnonzero(places) if places.dtype == np.bool_ else places
+    indexes = np.flatnonzero(places) if places.dtype == np.bool_ else places
     return TableDelta(
-        fids=rows.fids.take(at),
-        last_seen_s=rows.last_seen_s.take(at),
-        weights=rows.weights.take(at, axis=0),
-        state=rows.state.take(at, axis=0),
+        fids=rows.fids.take(indexes),
+        last_seen_s=rows.last_seen_s.take(indexes),
+        weights=rows.weights.take(indexes, axis=0),
+        state=rows.state.take(indexes, axis=0),
         removed=rows.removed[removed],
     )
 
@@ -76,10 +76,13 @@ def rows_in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> Tab
     """Return the changed and removed rows in a range of ID hash buckets, or `rows` if that is all."""
     if first_bucket <= 0 and end_bucket >= BUCKETS:
         return rows
-    inside, removed = (
-        (buckets >= first_bucket) & (buckets < end_bucket)
-        for buckets in (row_buckets(rows.fids), row_buckets(rows.removed))
-    )
+
+    def is_in_range(fids: U64) -> Bool:
+        buckets = row_buckets(fids)
+        return (buckets >= first_bucket) & (buckets < end_bucket)
+
+    inside = is_in_range(rows.fids)
+    removed = is_in_range(rows.removed)
     return rows if inside.all() and removed.all() else select_rows(rows, inside, removed)
 
 
@@ -88,28 +91,33 @@ def merge_newest(changes: Sequence[TableDelta]) -> TableDelta:
 
     Raises ShapeError if the deltas have different shapes.
     """
-    fids = np.concatenate([part for c in changes for part in (c.removed, c.fids)])
+    fids = np.concatenate([part for delta in changes for part in (delta.removed, delta.fids)])
     # The index of each entry in the concatenated rows, or -1 for a removal.
-    row_at = np.full(fids.size, -1, dtype=np.int64)
-    at = rows = 0
+    row_of_entry = np.full(fids.size, -1, dtype=np.int64)
+    entry = row_count = 0
     for change in changes:
-        at += change.removed.size
-        row_at[at : at + change.fids.size] = np.arange(rows, rows + change.fids.size)
-        at += change.fids.size
-        rows += change.fids.size
+        entry += change.removed.size
+        row_of_entry[entry : entry + change.fids.size] = np.arange(
+            row_count, row_count + change.fids.size
+        )
+        entry += change.fids.size
+        row_count += change.fids.size
+
+    # The sort is stable, so the last entry of each ID is its newest.
     order = np.argsort(fids, kind="stable")
     ordered = fids[order]
-    last = np.ones(fids.size, dtype=np.bool_)
-    last[:-1] = ordered[1:] != ordered[:-1]
-    chosen = order[last]
-    kept = row_at[chosen]
-    places = kept[kept >= 0]
+    is_last = np.ones(fids.size, dtype=np.bool_)
+    is_last[:-1] = ordered[1:] != ordered[:-1]
+    newest_entries = order[is_last]
+
+    newest_rows = row_of_entry[newest_entries]
+    places = newest_rows[newest_rows >= 0]
     return TableDelta(
-        fids=fids[chosen[kept >= 0]],
-        last_seen_s=np.concatenate([c.last_seen_s for c in changes])[places],
-        weights=np.concatenate([c.weights for c in changes])[places],
-        state=np.concatenate([c.state for c in changes])[places],
-        removed=fids[chosen[kept < 0]],
+        fids=fids[newest_entries[newest_rows >= 0]],
+        last_seen_s=np.concatenate([delta.last_seen_s for delta in changes])[places],
+        weights=np.concatenate([delta.weights for delta in changes])[places],
+        state=np.concatenate([delta.state for delta in changes])[places],
+        removed=fids[newest_entries[newest_rows < 0]],
     )
 
 

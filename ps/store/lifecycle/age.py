@@ -73,18 +73,20 @@ class CheckpointAges:
     def ages(self, newest_first: Sequence[Manifest], limit_s: float) -> Mapping[Cursor, float]:
         """Return the checkpoints' ages in seconds. limit_s is the retention policy's age limit."""
         now_s = self._clock.monotonic_s()
-        found: dict[Cursor, float] = {}
+        ages_s: dict[Cursor, float] = {}
         newer: Manifest | None = None
         age_s = 0.0
+
         for manifest in newest_first:
-            made_s = self._created_s.get(manifest.at)
-            if made_s is not None:
-                age_s = max(age_s, now_s - made_s)
+            created_s = self._created_s.get(manifest.at)
+            if created_s is not None:
+                age_s = max(age_s, now_s - created_s)
             elif newer is None or newer.at in self._created_s:
+                # This is the newest checkpoint of an earlier run, so it is older than this process.
                 age_s = max(age_s, now_s - self._began_s)
             else:
-                apart_s = (newer.created_us - manifest.created_us) / _MICROSECONDS
-                age_s += apart_s if 0 < apart_s <= limit_s else 0.0
-            found[manifest.at] = age_s
+                gap_s = (newer.created_us - manifest.created_us) / _MICROSECONDS
+                age_s += gap_s if 0 < gap_s <= limit_s else 0.0
+            ages_s[manifest.at] = age_s
             newer = manifest
-        return found
+        return ages_s

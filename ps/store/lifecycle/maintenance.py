@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.backoff import RetryDelays
 from trilith.base.crash_points import crash_point
@@ -75,24 +75,26 @@ class StoreUsage:
         """Recount by listing the store, and return the file sizes. StoreUnavailableError changes nothing."""
         with self._usage_lock:
             self._added_since.clear()
+
         files = location.list()
         checkpoints: set[Cursor] = set()
-        listed: Counter[Cursor] = Counter()
+        listed_bytes: Counter[Cursor] = Counter()
         for info in files:
             at = parse_cursor(info.name)
             if at is not None:
-                listed[at] += info.size
+                listed_bytes[at] += info.size
                 if info.name == manifest_name(at):
                     checkpoints.add(at)
+
         with self._usage_lock:
             late = {at: size for at, size in self._added_since.items() if at not in checkpoints}
             self._checkpoints = checkpoints | late.keys()
             # A checkpoint's blocks appear before its manifest.
-            lacking = sum(max(size - listed[at], 0) for at, size in late.items())
+            unlisted_bytes = sum(max(size - listed_bytes[at], 0) for at, size in late.items())
             self._counted_early = {
-                at: size for at, size in listed.items() if at not in self._checkpoints
+                at: size for at, size in listed_bytes.items() if at not in self._checkpoints
             }
-            self.bytes = sum(info.size for info in files) + lacking
+            self.bytes = sum(info.size for info in files) + unlisted_bytes
         return Counter({info.name: info.size for info in files})
 
 
@@ -122,6 +124,21 @@ class MaintenancePolicy:
     prune_checkpoints: int = 30
     retry_first_s: float = 1.0
     retry_max_s: float = 60.0
+
+
+class _ChainSizes(NamedTuple):
+    """A shard's chain, with the file sizes of its base snapshot and of each block."""
+
+    chain: ShardChain
+    base_bytes: int
+    block_bytes: list[int]
+
+
+class _MergePlan(NamedTuple):
+    """A shard's chain, with the runs of its blocks that would each become one file."""
+
+    chain: ShardChain
+    runs: list[list[Cursor]]
 
 
 class _AbandonedError(Exception):
@@ -161,23 +178,30 @@ class Maintenance:
         self._clock = clock
         self._restored = restored
         self._writing_since = writing_since
+
         self._catalog = CheckpointCatalog(location)
         self._ages = CheckpointAges(clock)
         self._is_doubt_reported = False
         self._stop = threading.Event()
         self._due = threading.Event()
         self._lock = threading.Lock()
+
         self._pins_lock = threading.Lock()
         self._pins: list[Callable[[], Iterable[Cursor | None]]] = []
         self._deleting: tuple[Cursor, ...] = ()
+
         self._last_manifest: Manifest | None = None
         self._checkpoints_since_prune = 0
         self._bytes_since_base = 0
         self._base_bytes = 0
+
+        # The current error of each operation, and the (operation, error class) pairs that have been logged.
         self._errors: dict[str, str] = {}
         self._reported: set[tuple[str, str]] = set()
         self._failures_in_a_row = 0
-        self.compacting = self._is_abandoned = False
+
+        self.compacting = False
+        self._is_abandoned = False
         self._compacts_for_size = True
         self.stored = StoreUsage()
         self._thread = threading.Thread(target=self._maintenance_loop, name="compact", daemon=True)
@@ -246,10 +270,10 @@ class Maintenance:
                 self._pins.remove(pinned_cursors)
 
     def _pinned_checkpoints(self) -> set[Cursor]:
-        found = [at for needed in tuple(self._pins) for at in needed()]
-        return {
-            at for at in (*found, None if self._last_manifest else self._restored) if at is not None
-        }
+        pinned = [at for needed in tuple(self._pins) for at in needed()]
+        if self._last_manifest is None:
+            pinned.append(self._restored)
+        return {at for at in pinned if at is not None}
 
     def _claim_for_pruning(self, planned: tuple[Cursor, ...]) -> tuple[Cursor, ...]:
         """Return the checkpoints that pruning may delete. They can no longer be pinned."""
@@ -296,7 +320,9 @@ class Maintenance:
 
     def _is_compaction_due(self) -> bool:
         blocks = max(len(chain.blocks) for chain in self._writer.chains)
-        return blocks >= self._policy.compact_after.blocks or (
+        if blocks >= self._policy.compact_after.blocks:
+            return True
+        return (
             self._compacts_for_size
             and self._has_enough_update_bytes()
             and not self._has_mostly_new_rows()
@@ -341,6 +367,7 @@ class Maintenance:
             self._try_operation("counting", self._refresh_usage)
         if self._last_manifest is None:
             return
+
         compacted = False
         if self._is_compaction_due() and not self._is_abandoned:
             compacted = self._try_operation("compaction", self._compact)
@@ -349,33 +376,36 @@ class Maintenance:
         if compacted or self._is_pruning_due() or "pruning" in self._errors:
             self._try_operation("pruning", lambda: self._prune(self._catalog))
 
-    def _try_operation(self, what: str, do: Callable[[], object]) -> bool:
+    def _try_operation(self, operation: str, run: Callable[[], object]) -> bool:
         """Run one operation and return whether it succeeded. A failure only leaves extra files."""
         try:
             with self._lock:
-                do()
+                run()
         except _AbandonedError:
             return False
         except FencedError:
             raise
         except (StoreError, CorruptFileError) as error:
-            self._record_failure(what, error)
+            self._record_failure(operation, error)
             return False
         except Exception as error:  # noqa: BLE001  # logged and retried
-            self._record_failure(what, error, exc_info=True)
+            self._record_failure(operation, error, exc_info=True)
             return False
-        if self._errors.pop(what, None) is not None:
-            logger.info("%s works again", what)
-            self._reported = {reported for reported in self._reported if reported[0] != what}
+
+        if self._errors.pop(operation, None) is not None:
+            logger.info("%s works again", operation)
+            self._reported = {reported for reported in self._reported if reported[0] != operation}
         return True
 
-    def _record_failure(self, what: str, error: Exception, *, exc_info: bool = False) -> None:
+    def _record_failure(self, operation: str, error: Exception, *, exc_info: bool = False) -> None:
         kind = type(error).__name__
-        text = f"{what} failed: {kind}: {error}" if exc_info else f"{what} failed: {error}"
-        if (what, kind) not in self._reported:
-            self._reported.add((what, kind))
+        text = (
+            f"{operation} failed: {kind}: {error}" if exc_info else f"{operation} failed: {error}"
+        )
+        if (operation, kind) not in self._reported:
+            self._reported.add((operation, kind))
             logger.warning("%s; it will be retried", text, exc_info=exc_info)
-        self._errors[what] = text  # set last, so that the error is already in the log
+        self._errors[operation] = text  # set last, so that the error is already in the log
 
     def _retry_delay_s(self) -> float:
         delays = RetryDelays(self._policy.retry_first_s, self._policy.retry_max_s)
@@ -385,22 +415,24 @@ class Maintenance:
         self._measure_store()
         self._report_retained_offsets()
 
-    def _measure_store(self) -> list[tuple[ShardChain, int, list[int]]]:
+    def _measure_store(self) -> list[_ChainSizes]:
         """List the store. Return each shard's chain with the sizes of its base snapshot and its blocks."""
         chains = self._writer.chains
         before = self._bytes_since_base
         sizes = self.stored.recount(self._location)
-        found = [
-            (
+        measured = [
+            _ChainSizes(
                 chain,
                 sizes[base_name(chain.shard, chain.base)] if chain.base else 0,
                 [sizes[block_name(chain.shard, at)] for at in chain.blocks],
             )
             for chain in chains
         ]
-        self._base_bytes = sum(base for _, base, _ in found)
-        self._bytes_since_base += sum(sum(blocks) for _, _, blocks in found) - before
-        return found
+
+        self._base_bytes = sum(shard.base_bytes for shard in measured)
+        # Add the difference, so that checkpoints that were recorded during the listing still count.
+        self._bytes_since_base += sum(sum(shard.block_bytes) for shard in measured) - before
+        return measured
 
     def _compact(self, *, may_merge: bool = True) -> None:
         """Merge each shard's blocks into a new base snapshot or, if little has changed, with each other.
@@ -410,46 +442,58 @@ class Maintenance:
         3. Start future manifests from the new files. Existing manifests do not change.
         """
         policy = self._policy
-        after = self._policy.compact_after
+        max_run_bytes = policy.compact_after.memory_bytes // _MERGE_COPIES
         crash_point("compaction.plan")
-        sized = [(chain, sizes) for chain, _, sizes in self._measure_store() if chain.blocks]
         plans = [
-            (chain, group_blocks_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
-            for chain, sizes in sized
+            _MergePlan(
+                shard.chain, group_blocks_to_merge(shard.chain, shard.block_bytes, max_run_bytes)
+            )
+            for shard in self._measure_store()
+            if shard.chain.blocks
         ]
+
         total_bytes = self._base_bytes + self._bytes_since_base
-        may_merge &= (
-            total_bytes >= policy.compact_least_bytes and not self._has_enough_update_bytes()
+        needs_new_bases = (
+            total_bytes < policy.compact_least_bytes or self._has_enough_update_bytes()
+        )
+        leaves_short_chains = all(
+            2 * len(plan.runs) <= policy.compact_after.blocks for plan in plans
         )
         run = run_tasks_serially if total_bytes < policy.in_place_bytes else self._run_tasks
+
         self.compacting = True
         try:
-            if may_merge and all(2 * len(runs) <= after.blocks for _, runs in plans):
-                merges = [
-                    StoreTask("compacting", chain.shard, partial(_merge_chain, chain, runs))
-                    for chain, runs in plans
-                ]
-                crash_point("compaction.merge_blocks")
-                merged = run(self._location, merges, self._raise_if_abandoned)
-                for (chain, _), blocks in zip(plans, merged, strict=True):
-                    crash_point("compaction.use_blocks")
-                    self._writer.use_merged_blocks(chain, blocks)
+            if may_merge and leaves_short_chains and not needs_new_bases:
+                self._merge_blocks(plans, run)
             else:
-                tasks = [
-                    StoreTask(
-                        "compacting",
-                        chain.shard,
-                        partial(_compact_chain, chain, after.memory_bytes),
-                    )
-                    for chain, _ in plans
-                ]
-                crash_point("compaction.write_bases")
-                run(self._location, tasks, self._raise_if_abandoned)
-                crash_point("compaction.use_bases")
-                self._writer.use_base_snapshots({chain.shard: chain.cursor for chain, _ in plans})
+                self._write_bases([plan.chain for plan in plans], run)
         finally:
             self.compacting = False
         self._measure_store()
+
+    def _merge_blocks(self, plans: list[_MergePlan], run: RunTasks) -> None:
+        tasks = [
+            StoreTask("compacting", chain.shard, partial(_merge_chain, chain, runs))
+            for chain, runs in plans
+        ]
+        crash_point("compaction.merge_blocks")
+        merged = run(self._location, tasks, self._raise_if_abandoned)
+
+        for plan, blocks in zip(plans, merged, strict=True):
+            crash_point("compaction.use_blocks")
+            self._writer.use_merged_blocks(plan.chain, blocks)
+
+    def _write_bases(self, chains: list[ShardChain], run: RunTasks) -> None:
+        memory_bytes = self._policy.compact_after.memory_bytes
+        tasks = [
+            StoreTask("compacting", chain.shard, partial(_compact_chain, chain, memory_bytes))
+            for chain in chains
+        ]
+        crash_point("compaction.write_bases")
+        run(self._location, tasks, self._raise_if_abandoned)
+
+        crash_point("compaction.use_bases")
+        self._writer.use_base_snapshots({chain.shard: chain.cursor for chain in chains})
 
     def _prune(self, catalog: CheckpointCatalog, *, dry_run: bool = False) -> PrunePlan:
         if not dry_run:
@@ -457,8 +501,9 @@ class Maintenance:
             self._writer.check_lease()
             self._checkpoints_since_prune = 0
             expire_change_snapshots(catalog, now_us=self._clock.now_us())
+
         try:
-            found = prune(
+            plan = prune(
                 catalog,
                 self._policy.keep,
                 now_us=self._clock.now_us(),
@@ -472,10 +517,11 @@ class Maintenance:
         finally:
             if not dry_run:
                 self._deleting = ()
-        self._warn_uncertain_ages(found.doubtful)
+
+        self._warn_uncertain_ages(plan.doubtful)
         if not dry_run:
             self._refresh_usage()
-        return found
+        return plan
 
     def _report_retained_offsets(self) -> None:
         if self._on_kept is not None:

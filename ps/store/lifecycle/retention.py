@@ -87,36 +87,33 @@ def plan_pruning(
     newest = inventory.newest_manifest
     if newest is None:
         return PrunePlan()
+
     pinned = {*inventory.pins.values(), *inventory.manifests.keys() & set(pinned)}
     order = [inventory.manifests[at] for at in newest_first(inventory.manifests)]
     if ages is not None:
         ages.drop_missing(order)
     too_old = _certainly_expired(order, limits.age_s, now_us, ages)
+
     kept, reachable = _select_retained(inventory, limits, too_old, pinned)
     if limits.copies is not None:
         history_of = partial(_thin_out_checkpoints, history_s=limits.history_s)
         kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
         reachable = reachable_files(inventory, kept)
-    gone = [at for at in inventory.manifests if at not in kept and at in inventory.manifest_files]
+    dropped = [
+        at for at in inventory.manifests if at not in kept and at in inventory.manifest_files
+    ]
     reachable.add(chains)
-    own = max((newest.at.generation, *inventory.fencing_tokens))
-    files = _unreachable_files(
-        inventory, newest, reachable, own if writing_since is None else writing_since
-    )
+
+    if writing_since is None:
+        writing_since = max((newest.at.generation, *inventory.fencing_tokens))
+    files = _unreachable_files(inventory, newest, reachable, writing_since)
+    uncertain = _possibly_expired(order, limits.age_s, now_us) - too_old
     return PrunePlan(
-        checkpoints=tuple(reversed(newest_first(gone))),
+        checkpoints=tuple(reversed(newest_first(dropped))),
         files=tuple(name for name, _ in files),
-        leftovers=(
-            *(manifest_name(at) for at in _old_damaged_checkpoints(inventory, kept)),
-            *(lease_name(generation) for generation in inventory.fencing_tokens[:-_LEASES_KEPT]),
-            *(
-                name
-                for name in unfinished
-                if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED, RECENT_EXAMPLES))
-            ),
-        ),
+        leftovers=_leftover_files(inventory, kept, unfinished),
         bytes=sum(size for _, size in files),
-        doubtful=len((_possibly_expired(order, limits.age_s, now_us) - too_old) & kept - pinned),
+        doubtful=len(uncertain & (kept - pinned)),
     )
 
 
@@ -161,23 +158,37 @@ def prune(
     planned = replace(planned, leftover_bytes=_total_bytes(planned.leftovers, location, unfinished))
     if dry_run:
         return planned
+
     crash_point("prune.delete_manifests")
     planned = replace(planned, checkpoints=unused(planned.checkpoints))
     location.delete([manifest_name(at) for at in planned.checkpoints])
+
     crash_point("prune.plan_again")
     inventory = catalog.take_inventory()
-    left = plan_pruning(
+    unneeded = plan_pruning(
         inventory,
         KeepSection.only(),
         now_us=now_us,
         chains=chains,
         writing_since=writing_since,
     )
+
     crash_point("prune.delete_files")
-    location.delete(left.files)
+    location.delete(unneeded.files)
     crash_point("prune.delete_leftovers")
     location.delete([*planned.leftovers, *_unused_offset_files(location, inventory)])
-    return replace(planned, files=left.files, bytes=left.bytes)
+    return replace(planned, files=unneeded.files, bytes=unneeded.bytes)
+
+
+def _leftover_files(
+    inventory: Inventory, kept: set[Cursor], unfinished: Collection[str]
+) -> tuple[str, ...]:
+    """Return old damaged manifests, old leases, and the temporary files of abandoned writes."""
+    manifests = map(manifest_name, _old_damaged_checkpoints(inventory, kept))
+    leases = map(lease_name, inventory.fencing_tokens[:-_LEASES_KEPT])
+    prefixes = (BLOCKS, BASES, MANIFESTS, RETIRED, RECENT_EXAMPLES)
+    abandoned = [name for name in unfinished if name.startswith(prefixes)]
+    return (*manifests, *leases, *abandoned)
 
 
 def _unused_offset_files(location: Location, inventory: Inventory) -> list[str]:
@@ -200,7 +211,8 @@ def _total_bytes(names: Sequence[str], location: Location, unfinished: Sequence[
 
 
 def _reject_foreign_files(inventory: Inventory) -> None:
-    for name in sorted(inventory.foreign):
+    if inventory.foreign:
+        name = min(inventory.foreign)
         raise StoreError(
             f"{inventory.faults[name]}; nothing was deleted, because that checkpoint may need any file"
         )
@@ -219,8 +231,8 @@ def _certainly_expired(
     """Return the checkpoints that are certainly older than the age limit."""
     if limit_s is None:
         return set()
-    found = ages_from_times(order, now_us) if ages is None else ages.ages(order, limit_s)
-    return {at for at, age_s in (found or {}).items() if age_s > limit_s}
+    ages_s = ages_from_times(order, now_us) if ages is None else ages.ages(order, limit_s)
+    return {at for at, age_s in (ages_s or {}).items() if age_s > limit_s}
 
 
 def _possibly_expired(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
@@ -247,20 +259,17 @@ def _select_retained(
     order = newest_first(inventory.manifests)
     for at in sorted({*order[:1], *pinned}, key=age_sort_key, reverse=True):
         keep(at)
+
     history = _thin_out_checkpoints([inventory.manifests[at] for at in order], limits.history_s)
     for rank, at in enumerate(order):
-        if at in kept:
+        is_recent = limits.checkpoints is None or rank < limits.checkpoints
+        is_wanted = (is_recent or at in history) and at not in too_old
+        if at in kept or not is_wanted:
             continue
-        manifest = inventory.manifests[at]
-        if limits.checkpoints is not None and rank >= limits.checkpoints and at not in history:
-            continue
-        if at in too_old:
-            continue
-        if (
-            limits.bytes is not None
-            and reachable.bytes + reachable.added_bytes(manifest) > limits.bytes
-        ):
-            break
+        if limits.bytes is not None:
+            total_bytes = reachable.bytes + reachable.added_bytes(inventory.manifests[at])
+            if total_bytes > limits.bytes:
+                break
         keep(at)
     return kept, reachable
 
@@ -276,38 +285,45 @@ def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) ->
     longest_us = int(history_us * _LONGEST_GAP)
     gaps_us = (newer.created_us - older.created_us for newer, older in pairwise(order))
     ages_us = [0, *accumulate(min(max(gap_us, 0), longest_us) for gap_us in gaps_us)]
-    ranks = [min(sum(age_us < history_us for age_us in ages_us), len(order) - 1)]
-    for rank in range(ranks[0] - 1, 0, -1):
-        if ages_us[ranks[-1]] - ages_us[rank - 1] > min(ages_us[rank - 1], longest_us):
+
+    # Start with the first checkpoint beyond the history, or else with the oldest, and move toward the newest.
+    within_history = sum(age_us < history_us for age_us in ages_us)
+    oldest_rank = min(within_history, len(order) - 1)
+    ranks = [oldest_rank]
+    for rank in range(oldest_rank - 1, 0, -1):
+        newer_age_us = ages_us[rank - 1]
+        gap_if_dropped_us = ages_us[ranks[-1]] - newer_age_us
+        if gap_if_dropped_us > min(newer_age_us, longest_us):
             ranks.append(rank)
     return {order[rank].at for rank in ranks}
 
 
 def _unreachable_files(
-    inventory: Inventory, newest: Manifest, reachable: ReachableFiles, own: int
+    inventory: Inventory, newest: Manifest, reachable: ReachableFiles, writing_since: int
 ) -> list[tuple[str, int]]:
     """Return the name and size of each data file that no kept or upcoming checkpoint needs.
 
-    own: The running job's first fencing token. Its files that are newer than the last checkpoint are kept.
+    writing_since: The running job's first fencing token. Its files that are newer than the last checkpoint are kept.
     """
-    chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
+    # A compaction may have just written a merged block or a base snapshot at any of these versions.
+    current_versions = {chain.shard: set(chain.blocks) for chain in newest.shards}
 
     def is_in_next_checkpoint(at: Cursor) -> bool:
-        return at.epoch > newest.at.epoch and at.generation >= own
+        return at.epoch > newest.at.epoch and at.generation >= writing_since
 
     files = [
         (block_name(shard, at), size)
         for (shard, at), size in sorted(inventory.blocks.items())
         if (shard, at) not in reachable.blocks
         and not is_in_next_checkpoint(at)
-        and block_end_version(at) not in chains.get(shard, ())
+        and block_end_version(at) not in current_versions.get(shard, ())
     ]
     files += [
         (base_name(shard, at), size)
         for (shard, at), size in sorted(inventory.bases.items())
         if (shard, at) not in reachable.bases
         and not is_in_next_checkpoint(at)
-        and at not in chains.get(shard, ())
+        and at not in current_versions.get(shard, ())
     ]
     return files
 

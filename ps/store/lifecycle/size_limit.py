@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 LEAST_BYTES = 128 << 20
 # Until the next pruning, the store grows by a base snapshot and by the blocks before and during its writing.
 _GROWTH_COPIES = 4
+# Two checkpoints have a similar age if the newer one's age is at least this multiple of the time between them.
+_SIMILAR_AGE_RATIO = 4
 
 
 def reachable_files(inventory: Inventory, checkpoints: Iterable[Cursor]) -> ReachableFiles:
@@ -39,36 +41,49 @@ def fit_to_size_limit(
     pinned: Checkpoints that stay, in addition to the limit. history_of: Thins out checkpoints, newest first.
     """
     order = [inventory.manifests[at] for at in newest_first(kept)]
-    # The largest model counts, so that an accident that empties the model does not delete its history.
-    model_bytes = max(
-        sum(inventory.bases.get(key, 0) for key in _base_ids(manifest)) for manifest in order
-    )
-    # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
-    blocks = (
-        max((inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks), default=0)
-        for chain in order[0].shards
-    )
-    model_bytes = max(model_bytes, sum(blocks), *(manifest.rows_bytes for manifest in order))
-    limit_bytes = max((copies - _GROWTH_COPIES) * model_bytes, LEAST_BYTES)
-    fixed = {order[0].at, *pinned}
+    limit_bytes = max((copies - _GROWTH_COPIES) * _model_bytes(inventory, order), LEAST_BYTES)
+    required = {order[0].at, *pinned}
     # If the newest checkpoint alone exceeds the limit, deleting those that share its files frees nothing.
     most_bytes = max(
         limit_bytes + reachable_files(inventory, pinned).bytes,
-        reachable_files(inventory, fixed).bytes,
+        reachable_files(inventory, required).bytes,
     )
     if reachable_files(inventory, kept).bytes <= most_bytes:
         return kept
-    history = newest_first(history_of(_drop_longer_chains(order)) - fixed)
-    while (files := reachable_files(inventory, [*fixed, *history])).bytes > most_bytes and history:
+
+    history = newest_first(history_of(_drop_longer_chains(order)) - required)
+    files = reachable_files(inventory, [*required, *history])
+    while history and files.bytes > most_bytes:
         ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]
         del history[_most_redundant_index(ages_us)]
-    found = {*fixed, *history}
+        files = reachable_files(inventory, [*required, *history])
+
+    # Fill the remaining space with the latest checkpoints.
+    retained = {*required, *history}
     for manifest in order:
         if files.bytes + files.added_bytes(manifest) > most_bytes:
             break
         files.add(manifest.shards)
-        found.add(manifest.at)
-    return found
+        retained.add(manifest.at)
+    return retained
+
+
+def _model_bytes(inventory: Inventory, order: Sequence[Manifest]) -> int:
+    """Estimate the model's size from its checkpoints, given newest first.
+
+    The largest model counts, so that an accident that empties the model does not delete its history.
+    """
+    base_bytes = max(
+        sum(inventory.bases.get(key, 0) for key in _base_ids(manifest)) for manifest in order
+    )
+    rows_bytes = max(manifest.rows_bytes for manifest in order)
+
+    # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
+    largest_blocks_bytes = 0
+    for chain in order[0].shards:
+        sizes = [inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks]
+        largest_blocks_bytes += max(sizes, default=0)
+    return max(base_bytes, largest_blocks_bytes, rows_bytes)
 
 
 def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
@@ -77,15 +92,17 @@ def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
 
 def _drop_longer_chains(order: Sequence[Manifest]) -> list[Manifest]:
     """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
-    first = {_base_ids(manifest): manifest for manifest in order}
-    now_us = order[0].created_us
-    return [
-        manifest
-        for manifest in order
-        if (oldest := first[_base_ids(manifest)]) is manifest
-        or manifest is order[0]
-        or 4 * (manifest.created_us - oldest.created_us) > now_us - manifest.created_us
-    ]
+    oldest_by_bases = {_base_ids(manifest): manifest for manifest in order}
+    newest = order[0]
+
+    kept = []
+    for manifest in order:
+        oldest = oldest_by_bases[_base_ids(manifest)]
+        age_us = newest.created_us - manifest.created_us
+        has_similar_age = age_us >= _SIMILAR_AGE_RATIO * (manifest.created_us - oldest.created_us)
+        if manifest is newest or manifest is oldest or not has_similar_age:
+            kept.append(manifest)
+    return kept
 
 
 def _most_redundant_index(ages_us: Sequence[int]) -> int:

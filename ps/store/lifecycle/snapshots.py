@@ -29,6 +29,7 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
     file = snapshot_file_name(name)
     crash_point("pin.read_manifest")
     snapshot = Snapshot(name, now_us, catalog.read(at))
+
     crash_point("pin.create")
     if not location.create(file, encode_snapshot(snapshot)):
         existing = decode_snapshot(location.read(file), file)
@@ -38,6 +39,7 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
                 "another name, or delete that snapshot"
             )
         return existing
+
     crash_point("pin.check_files")
     missing = catalog.take_inventory().missing_files(snapshot.manifest)
     if missing:

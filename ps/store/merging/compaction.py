@@ -42,11 +42,11 @@ def compact(
             )
         return 0
     source = ChainReader(location, chain)
-    about_bytes = source.block_bytes() if source.base is None else source.base.size_bytes
+    estimated_bytes = source.block_bytes() if source.base is None else source.base.size_bytes
 
     def on_section(written: int) -> None:
         if on_progress is not None:
-            on_progress(written, max(written, about_bytes))
+            on_progress(written, max(written, estimated_bytes))
 
     return write_merged_snapshot(
         location,
@@ -67,17 +67,22 @@ def group_blocks_to_merge(
     A merged block joins a run only if it grows by half, so a byte is rewritten a logarithmic number of
     times. The last block stays alone, and a merged block ends no run, because its name is taken.
     """
+    # The runs are built from the newest block backward.
     runs: list[list[Cursor]] = []
-    total = 0
+    run_bytes = 0
     for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
-        fits = total + size <= most_bytes and (at == block_end_version(at) or size <= 2 * total)
-        if not (
-            len(runs) > 1 and fits and block_end_version(at).generation == runs[-1][0].generation
-        ):
+        version = block_end_version(at)
+        is_merged = at != version
+        is_worth_rewriting = not is_merged or size <= 2 * run_bytes
+        fits = run_bytes + size <= most_bytes
+        # A merged block's cursor equals no leader's generation, so no block joins a run that it would end.
+        is_run_open = len(runs) > 1 and version.generation == runs[-1][0].generation
+
+        if not (is_run_open and fits and is_worth_rewriting):
             runs.append([])
-            total = 0
+            run_bytes = 0
         runs[-1].append(at)
-        total += size
+        run_bytes += size
     return [run[::-1] for run in reversed(runs)]
 
 
@@ -101,8 +106,6 @@ def merge_runs(
 
 def _single_source_header(sources: Sequence[RebaseSource]) -> Block:
     header = sources[0].header
-    if header is None:
-        raise SpecError(
-            "the shard has no checkpoint files to compact"
-        )  # compact() has ruled this out
+    if header is None:  # compact() has ruled this out
+        raise SpecError("the shard has no checkpoint files to compact")
     return header

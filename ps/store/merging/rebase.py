@@ -68,22 +68,23 @@ class Overlay:
         if n > self._new.fids.size:
             size = max(n, 2 * self._new.fids.size)
             self._new = empty_delta(self._changes.width, self._changes.state_width, size)
-        c = self._changes
         if n > self._matched.shape[1]:
             self._matched = np.empty((2, n), dtype=np.int64)
             self._index = allocate_hash_index(_SLOTS_PER_ENTRY * n)
         index = allocate_hash_index(_SLOTS_PER_ENTRY * n, self._index)
+
+        changes = self._changes
         entries = (
-            c.fids,
-            c.kinds,
-            c.last_seen_s,
-            c.weights,
-            c.state,
+            changes.fids,
+            changes.kinds,
+            changes.last_seen_s,
+            changes.weights,
+            changes.state,
             self._order,
             self._starts[buckets.first],
             self._starts[buckets.end],
-            c.width,
-            c.state_width,
+            changes.width,
+            changes.state_width,
         )
         kept = merge.overlay_changes(
             index, self._matched[0], self._matched[1], *entries, *_flat_arrays(rows)
@@ -96,6 +97,7 @@ def _flat_arrays(rows: TableDelta) -> tuple[U64, U32, F32, F32]:
     return rows.fids, rows.last_seen_s, rows.weights.reshape(-1), rows.state.reshape(-1)
 
 
+# The number of weights and of optimizer state values in a row, by table.
 Shapes = dict[str, tuple[int, int]]
 
 
@@ -114,7 +116,10 @@ class RebaseSource:
 class _Piece:
     """A range of hash buckets to write to the new snapshot, and where to read it in the old snapshot.
 
-    source: The index of the old shard. changed: An upper bound on the number of changed feature IDs.
+    source: The index of the old shard.
+    old_first: The first bucket of the old section that contains the range.
+    is_whole: Whether the range is all of that section.
+    changed: An upper bound on the number of changed feature IDs.
     """
 
     table: str
@@ -149,20 +154,22 @@ def write_merged_snapshot(
     on_section: Called with the bytes written so far.
     Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
-    at_once = sum(source.chain.block_bytes() for source in sources) <= memory_bytes
-    shapes = _scan_blocks(sources, reset_filter, keep_rows=at_once)
+    fits_in_memory = sum(source.chain.block_bytes() for source in sources) <= memory_bytes
+    shapes = _scan_blocks(sources, reset_filter, keep_rows=fits_in_memory)
     pieces = list(_plan_sections(sources, shapes))
+    windows = [pieces] if fits_in_memory else _group_by_memory_budget(pieces, shapes, memory_bytes)
+
     with BaseWriter(location, shard, at) as writer:
-        written = ""
-        for window in (
-            [pieces] if at_once else _group_by_memory_budget(pieces, shapes, memory_bytes)
-        ):
-            if not at_once:
+        current_table = ""
+        for window in windows:
+            if not fits_in_memory:
                 _load_changed_rows(sources, shapes, window, reset_filter)
-            for (table, number), group in groupby(window, lambda p: (p.table, p.source)):
-                if table != written:
+            for (table, number), group in groupby(
+                window, lambda piece: (piece.table, piece.source)
+            ):
+                if table != current_table:
                     writer.begin_table(table, *shapes[table])
-                    written = table
+                    current_table = table
                 _write_sections(
                     writer,
                     sources[number],
@@ -183,13 +190,12 @@ def _scan_blocks(
     for source in sources:
         base = source.chain.base
         source.header = None if base is None else base.header
-        for name, table in {} if base is None else base.tables.items():
-            if name not in reset_filter:
-                _record_shape(
-                    shapes,
-                    name,
-                    reset_filter.converted_widths(name, table.width, table.state_width),
-                )
+        if base is not None:
+            for name, table in base.tables.items():
+                if name not in reset_filter:
+                    shape = reset_filter.converted_widths(name, table.width, table.state_width)
+                    _record_shape(shapes, name, shape)
+
         for block, pieces in source.chain.iter_pieces():
             source.header = merge_into_base_header(source.header, block)
             for name, rows in reset_filter.filter_pieces(pieces):
@@ -220,25 +226,31 @@ def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
             base = source.chain.base
-            changed = np.zeros(BUCKETS + 1, dtype=np.int64)
+            # For each bucket, the number of changed IDs in all earlier buckets.
+            changes_before = np.zeros(BUCKETS + 1, dtype=np.int64)
             if table in source.changes:
-                changed = source.changes[table].group_by_bucket()[1]
-            old = [(0, BUCKETS, 0)]
+                changes_before = source.changes[table].group_by_bucket()[1]
+            old_sections = [(0, BUCKETS, 0)]
             if base is not None and table in base.tables:
-                old = [(s.first_bucket, s.end_bucket, s.rows) for s in base.tables[table].sections]
-            for old_first, old_end, rows in old:
+                old_sections = [
+                    (section.first_bucket, section.end_bucket, section.rows)
+                    for section in base.tables[table].sections
+                ]
+
+            for old_first, old_end, rows in old_sections:
                 first = max(old_first, source.first_bucket)
                 end = min(old_end, source.end_bucket)
                 if first >= end:
                     continue
-                expected = np.diff(changed).astype(np.float64)
+
+                expected_rows = np.diff(changes_before).astype(np.float64)
                 # Within a section hashing spreads rows evenly over the buckets.
-                expected += rows / (old_end - old_first)
-                ends = section_ends(expected, row_bytes(*shape), first, end)
+                expected_rows += rows / (old_end - old_first)
+                ends = section_ends(expected_rows, row_bytes(*shape), first, end)
                 is_whole = (first, ends[0]) == (old_first, old_end)
                 for begin, piece_end in zip([first, *ends], ends, strict=False):
-                    fids = int(changed[piece_end] - changed[begin])
-                    yield _Piece(table, number, old_first, is_whole, begin, piece_end, fids)
+                    changed = int(changes_before[piece_end] - changes_before[begin])
+                    yield _Piece(table, number, old_first, is_whole, begin, piece_end, changed)
 
 
 def _group_by_memory_budget(
@@ -272,9 +284,12 @@ def _load_changed_rows(
         sources[number].changes[table] = ChangeSet(
             *shapes[table], run[0].first_bucket, run[-1].end_bucket, expected + 1
         )
+
+    if not any(piece.changed for piece in window):
+        return
     for source in sources:
-        if any(piece.changed for piece in window):
-            for _, pieces in source.chain.iter_pieces() if source.changes else ():
+        if source.changes:
+            for _, pieces in source.chain.iter_pieces():
                 for table, rows in reset_filter.filter_pieces(pieces):
                     if table in source.changes:
                         source.changes[table].merge_newer(rows)
@@ -294,33 +309,36 @@ def _write_sections(
     end = pieces[-1].end_bucket
     overlay = Overlay(source.changes.get(table) or ChangeSet(*shape, first, end))
     base = source.chain.base
-    old = iter(() if base is None else base.sections(first, end, {table}))
-    loaded = next(old, None)
+    old_sections = iter(() if base is None else base.sections(first, end, {table}))
+    next_section = next(old_sections, None)
+
     for old_first, group in groupby(pieces, lambda piece: piece.old_first):
-        here = None
-        if loaded is not None and loaded.section.first_bucket == old_first:
-            here = loaded
-        old_rows = empty_delta(*shape) if here is None else reset_filter.convert(table, here.rows)
+        # The reader skips empty sections, so the next one that it has loaded may belong to a later group.
+        section = None
+        if next_section is not None and next_section.section.first_bucket == old_first:
+            section = next_section
+        old_rows = (
+            empty_delta(*shape) if section is None else reset_filter.convert(table, section.rows)
+        )
+
         by_bucket = None
         for piece in group:
-            is_same = (
-                here is not None
-                and old_rows is here.rows
-                and not overlay.count_changed(piece.buckets)
-            )
-            if here is not None and is_same and piece.is_whole:
-                writer.copy_section(piece.end_bucket, here)
-            elif here is None or piece.is_whole:
+            can_copy = piece.is_whole and not overlay.count_changed(piece.buckets)
+            if can_copy and section is not None and old_rows is section.rows:
+                writer.copy_section(piece.end_bucket, section)
+            elif section is None or piece.is_whole:
                 writer.write_section(piece.end_bucket, *overlay.apply_to(old_rows, piece.buckets))
             else:
+                # The old section is split, so select this piece's rows.
                 by_bucket = by_bucket or _sort_by_bucket(old_rows)
                 order, starts = by_bucket
                 places = order[starts[piece.first_bucket] : starts[piece.end_bucket]]
                 part = select_rows(old_rows, places, places[:0])
                 writer.write_section(piece.end_bucket, *overlay.apply_to(part, piece.buckets))
             on_section(writer.written_bytes)
-        if here is not None:
-            loaded = next(old, None)
+
+        if section is not None:
+            next_section = next(old_sections, None)
 
 
 def _sort_by_bucket(rows: TableDelta) -> tuple[I64, I64]:

@@ -50,35 +50,42 @@ def reshard_bases(
     """
     if shards != len(manifest.shards):
         manifest.check_aligned()
-    known = {manifest.at.generation: manifest.model}
+
+    known_models = {manifest.at.generation: manifest.model}
     reads = [
-        StoreTask("reading", chain.shard, partial(_read_shard_summary, chain, known, source))
+        StoreTask("reading", chain.shard, partial(_read_shard_summary, chain, known_models, source))
         for chain in manifest.shards
     ]
-    surveys = run_tasks(location, reads)
+    summaries = run_tasks(location, reads)
     # If two shards disagree about the model of a generation, the task that reads the later one raises.
-    models = dict(pair for survey in reversed(surveys) for pair in survey.models.items())
-    headers = reset_filter.convert_headers([survey.header for survey in surveys], manifest, shards)
+    models = dict(pair for summary in reversed(summaries) for pair in summary.models.items())
+    headers = reset_filter.convert_headers(
+        [summary.header for summary in summaries], manifest, shards
+    )
+
     if shards == len(manifest.shards):
-        places = [chain.positions for chain in manifest.shards]
+        shard_positions = [chain.positions for chain in manifest.shards]
     else:
-        places = [manifest.positions] * shards
+        shard_positions = [manifest.positions] * shards
+
     writes = []
-    for shard, positions in enumerate(places):
-        shared = _inherited_buckets(shard, shards, len(headers))
-        header = _resharded_header(headers, shared, shard, shards, at, positions)
-        parts = [(manifest.shards[number], buckets) for number, buckets in shared.items()]
+    for shard, positions in enumerate(shard_positions):
+        inherited = _inherited_buckets(shard, shards, len(headers))
+        header = _resharded_header(headers, inherited, shard, shards, at, positions)
+        parts = [(manifest.shards[number], buckets) for number, buckets in inherited.items()]
         write = partial(_write_new_base, parts, header, models, memory_bytes, reset_filter, source)
         writes.append(StoreTask("writing", shard, write))
-    about_bytes = sum(survey.size_bytes for survey in surveys)
+    estimated_bytes = sum(summary.size_bytes for summary in summaries)
 
     def on_written(n_bytes: int) -> None:
         if on_progress is not None:
-            on_progress(n_bytes, max(n_bytes, about_bytes))
+            on_progress(n_bytes, max(n_bytes, estimated_bytes))
 
     sizes = run_tasks(location, writes, on_written)
-    made = (ShardChain(shard, at, (), dict(offsets)) for shard, offsets in enumerate(places))
-    return tuple(made), sum(sizes)
+    chains = (
+        ShardChain(shard, at, (), dict(offsets)) for shard, offsets in enumerate(shard_positions)
+    )
+    return tuple(chains), sum(sizes)
 
 
 class _ShardSummary(NamedTuple):
@@ -107,11 +114,11 @@ def _read_shard_summary(
 
 def _inherited_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
     """Return the hash buckets that a new shard takes over from each old shard when resharding."""
-    own = bucket_ranges(shards)[shard]
+    new = bucket_ranges(shards)[shard]
     return {
-        number: BucketRange(max(own.first, old.first), min(own.end, old.end))
+        number: BucketRange(max(new.first, old.first), min(new.end, old.end))
         for number, old in enumerate(bucket_ranges(old_shards))
-        if old.overlaps(own)
+        if old.overlaps(new)
     }
 
 

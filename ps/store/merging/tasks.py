@@ -61,7 +61,8 @@ def run_tasks_serially(
     results: list[R] = []
 
     def record_written(n_bytes: int) -> None:
-        written[len(results)] = n_bytes
+        running_task = len(results)  # extend() appends each result as soon as its task ends
+        written[running_task] = n_bytes
         if on_written is not None:
             on_written(sum(written))
 

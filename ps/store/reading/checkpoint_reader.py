@@ -70,24 +70,26 @@ class ChainReader:
         cursor = block_end_version(self.chain.blocks[number - 1]) if number else self.chain.base
         name = block_name(self.chain.shard, self.chain.blocks[number])
         self._check_model(name, block.cursor, block.model)
-        if block.previous_cursor != cursor and (
-            cursor is not None or block.previous_cursor.epoch != 0
-        ):
-            before = cursor and f"epoch {cursor.epoch} of generation {cursor.generation}"
+
+        starts_empty_shard = cursor is None and block.previous_cursor.epoch == 0
+        if block.previous_cursor != cursor and not starts_empty_shard:
+            before = "nothing"
+            if cursor is not None:
+                before = f"epoch {cursor.epoch} of generation {cursor.generation}"
             raise CorruptFileError(
                 name,
                 f"follows epoch {block.previous_cursor.epoch} of generation {block.previous_cursor.generation}, but "
-                f"is listed after {before or 'nothing'}",
+                f"is listed after {before}",
             )
         return block
 
     def _check_model(self, name: str, at: Cursor, model: str) -> None:
-        known = self._models.setdefault(at.generation, model)
-        if known != model:
+        expected = self._models.setdefault(at.generation, model)
+        if expected != model:
             raise CorruptFileError(
                 name,
                 f"belongs to model {model}, but other files of leader generation {at.generation} belong "
-                f"to model {known}",
+                f"to model {expected}",
             )
 
     @cached_property
@@ -120,14 +122,16 @@ class CheckpointReader:
         chains = sorted(manifest.shards, key=lambda chain: chain.shard)
         models = {manifest.at.generation: manifest.model}
         self.chains = [
-            (ChainReader(location, chain, models), own)
-            for chain, own in zip(chains, ranges, strict=True)
+            (ChainReader(location, chain, models), buckets)
+            for chain, buckets in zip(chains, ranges, strict=True)
         ]
         self._headers: dict[int, Block | None] = {}
 
     def shard_of(self, bucket: int) -> int:
         """Return the shard that owns a hash bucket of feature IDs."""
-        return next(i for i, (_, own) in enumerate(self.chains) if own.first <= bucket < own.end)
+        return next(
+            i for i, (_, buckets) in enumerate(self.chains) if buckets.first <= bucket < buckets.end
+        )
 
     def size_bytes(self) -> int:
         return sum(chain.size_bytes() for chain, _ in self.chains)
@@ -151,25 +155,28 @@ class CheckpointReader:
         """Return each table's rows whose feature IDs are in a range of hash buckets, sorted by ID."""
         wanted = BucketRange(first_bucket, end_bucket)
         parts: dict[str, list[TableDelta]] = {}
-        for shard, (chain, own) in enumerate(self.chains):
-            if not own.overlaps(wanted):
+        for shard, (chain, buckets) in enumerate(self.chains):
+            if not buckets.overlaps(wanted):
                 continue
-            header = None if chain.base is None else chain.base.header
+
+            header = None
             if chain.base is not None:
+                header = chain.base.header
                 for name, rows in chain.base.read_rows(first_bucket, end_bucket, tables):
                     # The next section overwrites this one.
                     parts.setdefault(name, []).append(_copy_rows(rows))
+
             for block, pieces in chain.iter_pieces():
                 # Fold the header now, to avoid reading the blocks again.
-                header = (
-                    merge_into_base_header(header, block) if shard not in self._headers else None
-                )
+                if shard not in self._headers:
+                    header = merge_into_base_header(header, block)
                 for name, rows in pieces:
                     if tables is None or name in tables:
                         parts.setdefault(name, []).append(
                             _copy_buckets(rows, first_bucket, end_bucket)
                         )
             self._headers.setdefault(shard, header)
+
         return {name: _concat_rows(name, parts[name]) for name in sorted(parts)}
 
 

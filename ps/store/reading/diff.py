@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from trilith.ps.store.formats.rows import empty_delta
+from trilith.ps.store.formats.rows import BUCKETS, empty_delta
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
 from trilith.ps.store.records.retired import load_retired_offsets
 
@@ -85,18 +85,20 @@ def diff_checkpoints(
     """
     readers = CheckpointReader(location, before), CheckpointReader(location, after)
     tables: dict[str, TableDiff] = {}
-    state = {*before.description.state_tables, *after.description.state_tables}
+    state_tables = {*before.description.state_tables, *after.description.state_tables}
+
     # Rows are held three times: as read, merged and sorted.
     memory_needed = 3 * sum(reader.size_bytes() for reader in readers)
     for window in split_bucket_ranges(memory_needed, memory_bytes):
         old, new = (reader.read_rows(*window) for reader in readers)
         for name in {**old, **new}:
             so_far = tables.get(
-                name, TableDiff(name, largest_change=None if name in state else 0.0)
+                name, TableDiff(name, largest_change=None if name in state_tables else 0.0)
             )
             tables[name] = _add_table_diff(so_far, old.get(name), new.get(name))
         if on_progress is not None:
-            on_progress(window.end, 1024)
+            on_progress(window.end, BUCKETS)
+
     old_dense, new_dense = (reader.dense() for reader in readers)
     return CheckpointDiff(
         before_epoch=before.at.epoch,
@@ -114,38 +116,43 @@ def diff_checkpoints(
     )
 
 
-def _add_table_diff(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
+def _add_table_diff(totals: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
     """Add the differences between two sorted sets of rows to a table's running totals."""
     old = _rows_or_empty(old, new)
     new = _rows_or_empty(new, old)
-    both, at_old, at_new = np.intersect1d(
+    shared_fids, in_old, in_new = np.intersect1d(
         old.fids, new.fids, assume_unique=True, return_indices=True
     )
-    so_far = replace(
-        so_far,
-        rows_before=so_far.rows_before + old.fids.size,
-        rows_after=so_far.rows_after + new.fids.size,
-        added=so_far.added + new.fids.size - both.size,
-        removed=so_far.removed + old.fids.size - both.size,
+    totals = replace(
+        totals,
+        rows_before=totals.rows_before + old.fids.size,
+        rows_after=totals.rows_after + new.fids.size,
+        added=totals.added + new.fids.size - shared_fids.size,
+        removed=totals.removed + old.fids.size - shared_fids.size,
     )
-    if both.size == 0:
-        return so_far
+
+    if shared_fids.size == 0:
+        return totals
     if old.weights.shape[1] != new.weights.shape[1] or old.state.shape[1] != new.state.shape[1]:
         return replace(
-            so_far, changed=so_far.changed + both.size, largest_change=None, largest_fid=None
+            totals, changed=totals.changed + shared_fids.size, largest_change=None, largest_fid=None
         )
+
     # Compare bits, so that NaN equals itself.
-    differs = (old.last_seen_s[at_old] != new.last_seen_s[at_new]).copy()
+    differs = (old.last_seen_s[in_old] != new.last_seen_s[in_new]).copy()
     for left, right in ((old.weights, new.weights), (old.state, new.state)):
-        differs |= (left[at_old].view(np.uint32) != right[at_new].view(np.uint32)).any(axis=1)
-    so_far = replace(so_far, changed=so_far.changed + int(np.count_nonzero(differs)))
-    if so_far.largest_change is None:
-        return so_far
-    moved = _abs_difference(old.weights[at_old], new.weights[at_new]).max(axis=1)
-    largest = int(moved.argmax())
-    if moved[largest] <= so_far.largest_change:
-        return so_far
-    return replace(so_far, largest_change=float(moved[largest]), largest_fid=int(both[largest]))
+        differs |= (left[in_old].view(np.uint32) != right[in_new].view(np.uint32)).any(axis=1)
+    totals = replace(totals, changed=totals.changed + int(np.count_nonzero(differs)))
+
+    if totals.largest_change is None:
+        return totals
+    row_changes = _abs_difference(old.weights[in_old], new.weights[in_new]).max(axis=1)
+    largest = int(row_changes.argmax())
+    if row_changes[largest] <= totals.largest_change:
+        return totals
+    return replace(
+        totals, largest_change=float(row_changes[largest]), largest_fid=int(shared_fids[largest])
+    )
 
 
 def _rows_or_empty(rows: TableDelta | None, other: TableDelta | None) -> TableDelta:
@@ -159,10 +166,10 @@ def _rows_or_empty(rows: TableDelta | None, other: TableDelta | None) -> TableDe
 def _abs_difference(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Return the absolute differences, with infinity where only one side is NaN."""
     with np.errstate(invalid="ignore", over="ignore"):
-        far: np.ndarray = np.abs(left.astype(np.float64) - right)
-    far[np.isnan(far)] = np.inf
-    far[left.view(np.uint32) == right.view(np.uint32)] = 0.0
-    return far
+        distances: np.ndarray = np.abs(left.astype(np.float64) - right)
+    distances[np.isnan(distances)] = np.inf
+    distances[left.view(np.uint32) == right.view(np.uint32)] = 0.0
+    return distances
 
 
 def _dense_diff(name: str, old: DenseDelta | None, new: DenseDelta | None) -> DenseDiff:

@@ -38,29 +38,38 @@ _WIDE_GROUP = 3
 
 
 def estimate_occurrences(state: FilterDelta, fid: int) -> int:
-    """Estimate a feature ID's recent occurrences from a saved admission filter."""
+    """Estimate a feature ID's recent occurrences from a saved admission filter, as the kernel sketch_count() does."""
+    # The low half of the hash selects a line of the sketch.
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)
-    at = int(np.searchsorted(state.lines, line))
-    if at == state.lines.size or state.lines[at] != line:
+    position = int(np.searchsorted(state.lines, line))
+    if position == state.lines.size or state.lines[position] != line:
         return 0
-    cells = np.ascontiguousarray(state.cells[at])
-    behind = state.period - int(cells[:_HEADER_BYTES].view("<i8")[0])
-    if behind > 1:
+
+    cells = np.ascontiguousarray(state.cells[position])
+    periods_behind = state.period - int(cells[:_HEADER_BYTES].view("<i8")[0])
+    if periods_behind > 1:
         return 0
+
     counts: list[int] = cells[_HEADER_BYTES:].view("<u2" if state.wide else "u1").tolist()
     half = _HALF_BYTES // (2 if state.wide else 1)
-    group = _WIDE_GROUP if state.wide else _NARROW_GROUP
-    choice = mixed >> 32
-    places = [n * group + ((choice >> 8 * n & 0xFF) * group >> 8) for n in range(_GROUPS)]
-    this = min(counts[place] for place in places)
+    group_size = _WIDE_GROUP if state.wide else _NARROW_GROUP
+
+    # Each byte of the hash's high half selects one cell of a group. The count is the smallest of those cells.
+    hash_bytes = (mixed >> 32).to_bytes(_GROUPS, "little")
+    places = [
+        number * group_size + byte * group_size // 256 for number, byte in enumerate(hash_bytes)
+    ]
+    latest = min(counts[place] for place in places)
     # A line one period behind has counts of the previous period only.
-    return this if behind == 1 else this + min(counts[half + place] for place in places)
+    return latest if periods_behind == 1 else latest + min(counts[half + place] for place in places)
 
 
 _SLOT_BITS = 48
 _MICROSECONDS = 1_000_000
 _DEFAULT_MEMORY_BYTES = 256 << 20
+# Rows are held three times: as read, merged and sorted.
+_ROW_COPIES = 3
 # A manifest stores a slot's settings as text (ps.store.description), which these patterns parse.
 _COUNTS = re.compile(r"\badmitted after \d+ occurrences\b")
 _ADMITS_ALL = "all admitted"
@@ -79,12 +88,12 @@ def inspect_fid(
     bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     names = _matching_tables(manifest, fid >> _SLOT_BITS, table)
     rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state_tables(manifest)))
-    found = []
+    inspected = []
     for name in names:
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
         place = places[0] if places else None
-        found.append(_inspect_row(reader, manifest, name, fid, rows.get(name), place))
-    return _add_names_and_counters(manifest, found, rows)
+        inspected.append(_inspect_row(reader, manifest, name, fid, rows.get(name), place))
+    return _add_names_and_counters(manifest, inspected, rows)
 
 
 def inspect_slot(
@@ -103,30 +112,32 @@ def inspect_slot(
     """
     reader = CheckpointReader(location, manifest)
     names = _matching_tables(manifest, slot, table)
+    state_tables = inspectable_state_tables(manifest)
+
     counts = dict.fromkeys(names, 0)
-    seen: dict[str, list[int]] = {name: [] for name in names}
-    first: dict[str, list[InspectedRow]] = {name: [] for name in names}
-    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
-        window_rows = reader.read_rows(*window, (*names, *inspectable_state_tables(manifest)))
-        state = {
-            name: window_rows.pop(name)
-            for name in {*inspectable_state_tables(manifest)} & {*window_rows}
-        }
+    seen_s: dict[str, list[int]] = {name: [] for name in names}
+    top_rows: dict[str, list[InspectedRow]] = {name: [] for name in names}
+    for window in split_bucket_ranges(_ROW_COPIES * reader.size_bytes(), memory_bytes):
+        window_rows = reader.read_rows(*window, (*names, *state_tables))
+        state = {name: window_rows.pop(name) for name in state_tables if name in window_rows}
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
             alive = places[unexpired_mask(reader, manifest, name, slot, stored)[places]]
             if alive.size == 0:
                 continue
+
             counts[name] += alive.size
             last_seen_s = stored.last_seen_s[alive]
-            seen[name] += [int(last_seen_s.min()), int(last_seen_s.max())]
-            found = [
-                _inspect_row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
-                for at in top_row_indexes(stored, alive, order, rows).tolist()
+            seen_s[name] += [int(last_seen_s.min()), int(last_seen_s.max())]
+
+            candidates = [
+                _inspect_row(reader, manifest, name, int(stored.fids[place]), stored, int(place))
+                for place in top_row_indexes(stored, alive, order, rows).tolist()
             ]
-            first[name] += _add_names_and_counters(manifest, found, state)
-            first[name].sort(key=lambda row: row_sort_key(row, order))
-            del first[name][rows:]
+            top_rows[name] += _add_names_and_counters(manifest, candidates, state)
+            top_rows[name].sort(key=lambda row: row_sort_key(row, order))
+            del top_rows[name][rows:]
+
     return [
         InspectedSlot(
             table=name,
@@ -137,9 +148,9 @@ def inspect_slot(
                 {slot: _slot_settings(manifest, name, slot) or "default settings"},
             )[slot],
             rows=counts[name],
-            oldest_seen_s=min(seen[name], default=None),
-            newest_seen_s=max(seen[name], default=None),
-            examples=first[name],
+            oldest_seen_s=min(seen_s[name], default=None),
+            newest_seen_s=max(seen_s[name], default=None),
+            examples=top_rows[name],
         )
         for name in names
     ]
@@ -150,14 +161,14 @@ def count_expired(
 ) -> dict[str, int]:
     """Count each table's expired rows by reading the whole checkpoint. Raises as CheckpointReader does."""
     reader = CheckpointReader(location, manifest)
-    found = dict.fromkeys(embedding_tables(manifest), 0)
-    for window in split_bucket_ranges(3 * reader.size_bytes(), memory_bytes):
-        for name, stored in reader.read_rows(*window, tuple(found)).items():
+    counts = dict.fromkeys(embedding_tables(manifest), 0)
+    for window in split_bucket_ranges(_ROW_COPIES * reader.size_bytes(), memory_bytes):
+        for name, stored in reader.read_rows(*window, tuple(counts)).items():
             slots = stored.fids >> np.uint64(_SLOT_BITS)
             for slot in np.unique(slots).tolist():
                 alive = unexpired_mask(reader, manifest, name, slot, stored)
-                found[name] += int(np.count_nonzero((slots == slot) & ~alive))
-    return found
+                counts[name] += int(np.count_nonzero((slots == slot) & ~alive))
+    return counts
 
 
 def embedding_tables(manifest: Manifest) -> list[str]:
@@ -186,13 +197,18 @@ def _add_names_and_counters(
     """Add each feature ID's original string and statistics, read from `tables`, to the inspected rows."""
     names = read_checkpoint_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
+
     now_s = manifest.event_ts_us // _MICROSECONDS
     features = manifest.description.features
     for table, rule in counter_tables(manifest).items():
-        for at, row in enumerate(rows if table in tables else ()):
-            if len(own := tables[table].weights[tables[table].fids == row.fid]):
-                counters = decode_counters(rule, own, features, now_s)
-                rows[at] = replace(row, counted=counters.describe_row(0, now_s))
+        if table not in tables:
+            continue
+        stored = tables[table]
+        for position, row in enumerate(rows):
+            counter_rows = stored.weights[stored.fids == row.fid]
+            if len(counter_rows):
+                counters = decode_counters(rule, counter_rows, features, now_s)
+                rows[position] = replace(row, counted=counters.describe_row(0, now_s))
     return rows
 
 
@@ -221,11 +237,11 @@ def unexpired_mask(
     alive = np.ones(rows.fids.size, dtype=np.bool_)
     if ttl_s is not None:
         buckets = row_buckets(rows.fids)
-        for shard, (_, own) in enumerate(reader.chains):
-            here = (buckets >= own.first) & (buckets < own.end)
-            if here.any():
-                expire_s = rows.last_seen_s[here].astype(np.int64) + ttl_s
-                alive[here] = expire_s >= _clock_s(reader, shard)
+        for shard, (_, owned) in enumerate(reader.chains):
+            in_shard = (buckets >= owned.first) & (buckets < owned.end)
+            if in_shard.any():
+                expire_s = rows.last_seen_s[in_shard].astype(np.int64) + ttl_s
+                alive[in_shard] = expire_s >= _clock_s(reader, shard)
     return alive
 
 
@@ -246,41 +262,45 @@ def _inspect_row(
     bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
     header = reader.header(shard)
-    ttl_s = _ttl_s(manifest, table, slot)
-    counted = None
-    if (
-        header is not None
-        and table in header.filters
-        and _COUNTS.search(_slot_settings(manifest, table, slot))
-    ):
-        counted = estimate_occurrences(header.filters[table], fid)
-    last_seen_s = None
-    if rows is not None and place is not None:
-        last_seen_s = int(rows.last_seen_s[place])
-        if ttl_s is not None and last_seen_s + ttl_s < _clock_s(reader, shard):
-            last_seen_s = None
-    present = rows is not None and place is not None and last_seen_s is not None
-    described = manifest.description.tables[table]
-    return InspectedRow(
+
+    occurrences = None
+    counts_occurrences = _COUNTS.search(_slot_settings(manifest, table, slot)) is not None
+    if counts_occurrences and header is not None and table in header.filters:
+        occurrences = estimate_occurrences(header.filters[table], fid)
+
+    absent = InspectedRow(
         table=table,
         fid=fid,
         slot=slot,
         shard=shard,
         bucket=bucket,
-        present=present,
+        present=False,
+        last_seen_s=None,
+        expires_s=None,
+        weights=_initial_weights(manifest.description.tables[table], slot),
+        state=[],
+        occurrences=occurrences,
+    )
+    if rows is None or place is None:
+        return absent
+
+    ttl_s = _ttl_s(manifest, table, slot)
+    last_seen_s = int(rows.last_seen_s[place])
+    expires_s = None if ttl_s is None else last_seen_s + ttl_s
+    if expires_s is not None and expires_s < _clock_s(reader, shard):
+        return absent
+    return replace(
+        absent,
+        present=True,
         last_seen_s=last_seen_s,
-        expires_s=None if last_seen_s is None or ttl_s is None else last_seen_s + ttl_s,
-        weights=rows.weights[place].tolist()
-        if rows is not None and present
-        else _initial_weights(described, slot),
-        state=rows.state[place].tolist() if rows is not None and present else [],
-        occurrences=counted,
+        expires_s=expires_s,
+        weights=rows.weights[place].tolist(),
+        state=rows.state[place].tolist(),
     )
 
 
 def _initial_weights(described: TableDescription, slot: int) -> list[float]:
     """Return the default weights of a feature ID that has no row, or [] if they would be random."""
-    reads_zero = described.initializer == "zeros" or (
-        _ADMITS_ALL not in described.slots.get(slot, _ADMITS_ALL)
-    )
+    admits_all = _ADMITS_ALL in described.slots.get(slot, _ADMITS_ALL)
+    reads_zero = described.initializer == "zeros" or not admits_all
     return [0.0] * described.width if reads_zero else []

@@ -59,12 +59,14 @@ def restore_shards(
     empty = [
         Shard(spec) if row_filter is None else _FilteredShard(spec, row_filter) for spec in specs
     ]
+
     try:
         _reject_damaged_files(damaged, manifest)
         if count != len(manifest.shards):
             return _Resharding(
                 location, manifest, empty, count, reset_filter, on_progress
             ).restore()
+
         chains = {chain.shard: chain for chain in manifest.shards}
         models = {manifest.at.generation: manifest.model}
         readers = [ChainReader(location, chains[spec.shard], models) for spec in specs]
@@ -104,10 +106,12 @@ def adapt_block(
     """Adapt saved shard data to the job's current model. `resliced` is the result of reslice_dense()."""
     if resliced is None:
         return replace(reset_filter.filter_block(block), model=spec.model)
-    own = {
+    dense = {
         variable.key: resliced[variable.key] for variable in spec.dense if variable.key in resliced
     }
-    return replace(reset_filter.filter_block(replace(block, dense={})), model=spec.model, dense=own)
+    return replace(
+        reset_filter.filter_block(replace(block, dense={})), model=spec.model, dense=dense
+    )
 
 
 def _reject_damaged_files(damaged: set[str], manifest: Manifest) -> None:
@@ -139,6 +143,7 @@ def _restore_from_chain(
                 progress.add(loaded.section.size_bytes)
             committed.result()
         shard.finish_restore(adapt_block(base.header, spec, reset_filter, resliced))
+
     for head, pieces in chain.iter_pieces(progress.add):
         for name, piece in reset_filter.filter_pieces(pieces):
             shard.load(name, piece)
@@ -183,22 +188,29 @@ class _Resharding:
         self._shards = [(shard, ranges[shard.spec.shard]) for shard in shards]
         models = {manifest.at.generation: manifest.model}
         self._chains = [
-            (ChainReader(location, chain, models), old)
-            for chain, old in zip(manifest.shards, bucket_ranges(len(manifest.shards)), strict=True)
+            (ChainReader(location, chain, models), old_buckets)
+            for chain, old_buckets in zip(
+                manifest.shards, bucket_ranges(len(manifest.shards)), strict=True
+            )
         ]
         self._progress = _Progress([chain for chain, _ in self._chains], on_progress)
 
     def restore(self) -> list[Shard]:
         self._reserve_rows()
         stored: dict[BucketRange, Block] = {}
-        for chain, old in self._chains:
-            header = self._load_old_shard(chain, old)
+        for chain, old_buckets in self._chains:
+            header = self._load_old_shard(chain, old_buckets)
             if header is not None:
-                stored[old] = header
+                stored[old_buckets] = header
+
         headers = self._reset_filter.convert_headers(
             [*stored.values()], self._manifest, self._count
         )
-        for shard, own in self._shards if headers else ():
+        shards = [shard for shard, _ in self._shards]
+        if not headers:
+            return shards
+
+        for shard, buckets in self._shards:
             keys = {variable.key for variable in shard.spec.dense}
             header = combine_shard_headers(
                 headers,
@@ -207,45 +219,53 @@ class _Resharding:
                 self._manifest.positions,
                 owns_dense=keys.__contains__,
                 filters_of=[
-                    header for header, old in zip(headers, stored, strict=True) if old.overlaps(own)
+                    header
+                    for header, old_buckets in zip(headers, stored, strict=True)
+                    if old_buckets.overlaps(buckets)
                 ],
             )
             shard.finish_restore(replace(header, model=shard.spec.model))
-        return [shard for shard, _ in self._shards]
+        return shards
 
     def _reserve_rows(self) -> None:
         """Reserve memory in each new shard for its expected share of the rows in the saved snapshots."""
-        for shard, own in self._shards:
+        bases = [chain.base for chain, _ in self._chains if chain.base is not None]
+        for shard, buckets in self._shards:
             rows: dict[str, float] = {}
-            for chain, _ in self._chains:
-                for name, table in {} if chain.base is None else chain.base.tables.items():
+            for base in bases:
+                for name, table in base.tables.items():
                     if name not in self._reset_filter:
-                        rows[name] = rows.get(name, 0.0) + table.rows_between(*own)
+                        rows[name] = rows.get(name, 0.0) + table.rows_between(*buckets)
             shard.reserve_rows({name: int(n) for name, n in rows.items()})
 
-    def _load_old_shard(self, chain: ChainReader, old: BucketRange) -> Block | None:
+    def _load_old_shard(self, chain: ChainReader, old_buckets: BucketRange) -> Block | None:
         """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
         header = None
         if chain.base is not None:
             header = chain.base.header
             wanted = [name for name in chain.base.tables if name not in self._reset_filter]
-            first = min((own.first for _, own in self._shards), default=0)
-            end = max((own.end for _, own in self._shards), default=0)
+            first = min((buckets.first for _, buckets in self._shards), default=0)
+            end = max((buckets.end for _, buckets in self._shards), default=0)
             for loaded in chain.base.sections(first, end, wanted):
-                here = BucketRange(loaded.section.first_bucket, loaded.section.end_bucket)
-                for shard, own in self._shards:
-                    if own.overlaps(here):
-                        is_part = here.first < own.first or here.end > own.end
+                section = BucketRange(loaded.section.first_bucket, loaded.section.end_bucket)
+                for shard, buckets in self._shards:
+                    if buckets.overlaps(section):
+                        is_part = section.first < buckets.first or section.end > buckets.end
                         rows = self._reset_filter.convert(loaded.table, loaded.rows)
-                        rows = rows_in_buckets(rows, *own) if is_part else rows
+                        rows = rows_in_buckets(rows, *buckets) if is_part else rows
                         shard.load(loaded.table, rows, fresh=True)
                 self._progress.add(loaded.section.size_bytes)
-        heirs = [(shard, own) for shard, own in self._shards if own.overlaps(old)]
+
+        receivers = [
+            (shard, buckets) for shard, buckets in self._shards if buckets.overlaps(old_buckets)
+        ]
         for head, pieces in chain.iter_pieces(self._progress.add):
             header = merge_into_base_header(header, head)
-            for name, rows in self._reset_filter.filter_pieces(pieces if heirs else ()):
-                for shard, own in heirs:
-                    shard.load(name, rows_in_buckets(rows, *own))
+            if not receivers:
+                continue
+            for name, rows in self._reset_filter.filter_pieces(pieces):
+                for shard, buckets in receivers:
+                    shard.load(name, rows_in_buckets(rows, *buckets))
         return header
 
 

@@ -112,6 +112,7 @@ def verify_store(
     inventory = catalog.take_inventory()
     manifests = inventory.oldest_first() if only is None else [catalog.read(only)]
     verification = _Verification(location, inventory, on_progress)
+
     needed = {name for manifest in manifests for name in manifest_file_names(manifest)}
     files = {block_name(*key): size for key, size in inventory.blocks.items()}
     files |= {base_name(*key): size for key, size in inventory.bases.items()}
@@ -120,13 +121,16 @@ def verify_store(
     else:
         files = {name: size for name, size in files.items() if name in needed}
     verification.verify_files(files)
+
     for manifest in manifests:
         for name in inventory.missing_files(manifest):
             verification.problems.setdefault(name, "is missing")
-    for name in {
+    retired_files = {
         name for manifest in manifests for name in retired_offset_files(manifest.positions)
-    }:
+    }
+    for name in retired_files:
         verification.verify_retired_file(name)
+
     return StoreVerification(
         url=location.url,
         files=verification.files,
@@ -164,10 +168,12 @@ class _Verification:
         ):
             self.files += 1
             self.bytes += info.size
+
         for info in self.location.list(LEASES):
             if parse_fencing_token(info.name) is not None:
                 self._run_check(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
+
         self._run_check(IDENTITY, self._check_identity)
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
@@ -204,6 +210,7 @@ class _Verification:
         faults += [
             problem for chain in manifest.shards for problem in self._block_order_problems(chain)
         ]
+
         damaged = {*self.problems, *(problem.name for problem in faults)}
         whole = not faults or self.inventory.manifest_avoiding_damage(manifest, damaged) is not None
         whole &= damaged.isdisjoint(retired_offset_files(manifest.positions))
@@ -246,22 +253,25 @@ class _Verification:
         self.files += 1
 
     def _block_order_problems(self, chain: ShardChain) -> list[FileProblem]:
-        found = []
-        for before, at in zip(
-            (chain.base, *map(block_end_version, chain.blocks)), chain.blocks, strict=False
-        ):
+        problems = []
+        predecessors = (chain.base, *map(block_end_version, chain.blocks))
+        for before, at in zip(predecessors, chain.blocks, strict=False):
             follows = self.follows.get((chain.shard, at))
-            if follows is None or follows == before or (before is None and follows.epoch == 0):
+            if follows is None:  # the file is unreadable, which is reported already
                 continue
+            starts_empty_shard = before is None and follows.epoch == 0
+            if follows == before or starts_empty_shard:
+                continue
+
             after = "nothing" if before is None else f"epoch {before.epoch}"
-            found.append(
+            problems.append(
                 FileProblem(
                     block_name(chain.shard, at),
                     f"follows epoch {follows.epoch} of generation {follows.generation}, but the "
                     f"checkpoint lists it after {after}",
                 )
             )
-        return found
+        return problems
 
 
 def _unrecognized_files(location: Location) -> list[str]:

@@ -25,16 +25,19 @@ def read_shard_pieces(
     Raises CorruptFileError, FileMissingError, ForeignFileError or StoreUnavailableError.
     """
     reader = ChainReader(location, chain, {manifest.at.generation: manifest.model})
-    share = {name: rows // len(manifest.shards) for name, rows in manifest.rows.items()}
-    yield (first := make_opening_block(manifest.model, chain.shard, share))
+    expected_rows = {name: rows // len(manifest.shards) for name, rows in manifest.rows.items()}
+    opening = make_opening_block(manifest.model, chain.shard, expected_rows)
+    yield opening
+
     head = None
     if reader.base is not None:
         head = reader.base.header
         yield from (
-            make_rows_block(first, {name: rows}) for name, rows in reader.base.read_rows(*buckets)
+            make_rows_block(opening, {name: rows}) for name, rows in reader.base.read_rows(*buckets)
         )
     for block, pieces in reader.iter_pieces():
         head = merge_into_base_header(head, block)
-        yield from (make_rows_block(first, {name: rows}) for name, rows in pieces)
-    assert head is not None  # noqa: S101  # a chain that leads somewhere has a file
+        yield from (make_rows_block(opening, {name: rows}) for name, rows in pieces)
+
+    assert head is not None  # noqa: S101  # callers pass only chains with at least one file
     yield make_closing_block(head)

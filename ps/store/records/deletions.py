@@ -26,13 +26,15 @@ _REMOTE_PAUSE_S = 9.0
 
 def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Deletions:
     """Return the newest deletions, which may be the `known` ones. Raises StoreError."""
-    if (newer := _RECORD.read_newer(location, known.version)) is None:
+    newer = _RECORD.read_newer(location, known.version)
+    if newer is None:
         return known
+
     version, fields = newer
     deletions = Deletions(version=version)
     for entry in fields.read_entries("column", 2):
         column = entry.read_str()
-        data = entry.read_bytes()
+        data = entry.read_bytes()  # uint64[2, n]: the IDs, and then their epochs
         if not data or len(data) % 16:
             raise entry.corruption_error("does not have one epoch for each ID")
         deletions.ids[column], deletions.purged_at[column] = np.split(np.frombuffer(data, "<u8"), 2)
@@ -59,8 +61,10 @@ def follow_deletions(
 
     def read() -> None:
         nonlocal known
-        if (newest := read_deletions(store(), known)) is not known:
-            on_change(known := newest)
+        newest = read_deletions(store(), known)
+        if newest is not known:
+            known = newest
+            on_change(newest)
         if not store().is_local:
             stop.wait(_REMOTE_PAUSE_S)
 

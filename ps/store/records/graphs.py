@@ -24,6 +24,8 @@ logger = logging.getLogger(__name__)
 
 EXPORT_DEADLINE_S = 600
 _POLL_S = 5
+# A claim lasts at most two periods of EXPORT_DEADLINE_S, so waiting for three outlasts it.
+_MAX_POLLS = 3 * EXPORT_DEADLINE_S // _POLL_S
 # Each edit of a module adds files. A full cache is emptied, because running servers have their graphs in memory.
 _MOST_FILES = 64
 
@@ -54,18 +56,24 @@ class StoredGraphs:
 
         claims: If false, neither wait for other servers nor make them wait.
         """
-        if (result := self.read(key)) is not None:
+        result = self.read(key)
+        if result is not None:
             return result
+
         with self._claim(key) if claims else nullcontext():
-            if (result := self.read(key)) is None:
+            result = self.read(key)  # another server may have exported it meanwhile
+            if result is None:
                 result = export()
-                with _log_store_errors():
-                    store = self._existing_store()
-                    if len(files := store.list(GRAPHS)) > _MOST_FILES:
-                        store.delete(file.name for file in files)
-                    record = encode_record(FileKind.GRAPH, [key, result])
-                    store.write(f"{GRAPHS}/{key}.graph", [record])
+                self._write(key, result)
         return result
+
+    def _write(self, key: str, result: bytes | str) -> None:
+        with _log_store_errors():
+            store = self._existing_store()
+            files = store.list(GRAPHS)
+            if len(files) > _MOST_FILES:
+                store.delete(file.name for file in files)
+            store.write(f"{GRAPHS}/{key}.graph", [encode_record(FileKind.GRAPH, [key, result])])
 
     @contextmanager
     def _claim(self, key: str) -> Iterator[None]:
@@ -75,7 +83,7 @@ class StoredGraphs:
         """
         claim = None
         with _log_store_errors():
-            for _ in range(3 * EXPORT_DEADLINE_S // _POLL_S):
+            for _ in range(_MAX_POLLS):
                 store = self._existing_store()
                 period = self._clock.now_us() // (EXPORT_DEADLINE_S * 1_000_000)
                 names = [f"{GRAPHS}/{key}.{number}.claim" for number in (period, period - 1)]
@@ -84,6 +92,7 @@ class StoredGraphs:
                     claim = names[0]
                     break
                 self._wait(_POLL_S)
+
         try:
             yield
         finally:

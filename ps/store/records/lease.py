@@ -124,16 +124,13 @@ def _claim_next_lease(
         newest, record = newest_lease(location)
         is_ours = record is not None and record.holder.nonce == holder.nonce
         now_us = clock.now_us()
-        if (
-            record is not None
-            and not is_ours
-            and not takeover
-            and record.is_valid(now_us, lock=lock_state)
-        ):
+        may_replace = is_ours or takeover
+        if record is not None and not may_replace and record.is_valid(now_us, lock=lock_state):
             raise StoreInUseError(location.url, str(record.holder))
         if is_current is not None and not is_current():
             raise StoreInUseError(location.url, f"the successor of {holder}")
-        own = LeaseRecord(
+
+        claim = LeaseRecord(
             fencing_token=max(newest, above) + 1,
             holder=holder,
             taken_us=now_us,
@@ -142,9 +139,10 @@ def _claim_next_lease(
             locked=lock is not None,
         )
         crash_point("lease.create")
-        if not location.create(lease_name(own.fencing_token), encode_lease(own)):
+        if not location.create(lease_name(claim.fencing_token), encode_lease(claim)):
             continue
-        lease = Lease(location, own, clock, lock)
+
+        lease = Lease(location, claim, clock, lock)
         try:
             crash_point("lease.check")
             lease.check()
@@ -186,18 +184,20 @@ class Lease:
 
         Also raises StoreError if the lease file was deleted, or StoreUnavailableError.
         """
-        own = self.fencing_token
+        token = self.fencing_token
         newest = max(fencing_tokens(self._location), default=0)
-        if newest > own:
+        if newest > token:
+            # The newer lease may be this process's own, from a write whose response was lost.
             is_attempted = newest == self._attempted_token
             record = read_lease(self._location, newest) if is_attempted else None
             if record is None or record.holder.nonce != self._record.holder.nonce:
-                raise FencedError(self._location.url, own, newest)
+                raise FencedError(self._location.url, token, newest)
             self._record = record
             return
-        name = lease_name(own)
+
+        name = lease_name(token)
         try:
-            found = decode_lease(self._location.read(name), name)
+            stored = decode_lease(self._location.read(name), name)
         except CorruptFileError:
             # Corruption is not a takeover. The next renewal rewrites the record.
             return
@@ -206,8 +206,8 @@ class Lease:
                 f"the lease file {self._location.full_name(name)} has been deleted, so this process may "
                 "no longer write; check the store and restart the job"
             ) from error
-        if found.holder.nonce != self._record.holder.nonce:
-            raise FencedError(self._location.url, own, found.fencing_token)
+        if stored.holder.nonce != self._record.holder.nonce:
+            raise FencedError(self._location.url, token, stored.fencing_token)
 
     def renew(self, admin: str | None = None) -> None:
         """Extend the checkpoint store lock, and record the admin service's address in it if that changed.
@@ -221,6 +221,7 @@ class Lease:
             holder = replace(holder, admin=admin)
         elif now_us - self._record.renewed_us < self._record.lease_us // _RENEWALS_PER_LEASE:
             return
+
         if self._lock is None:
             # At a takeover, the previous process may still have held the lock.
             self._lock, _ = _StoreLock.try_acquire(self._location)
@@ -347,6 +348,7 @@ class _StoreLock:
         # Create the file only if it is missing, so that a full disk does not hide that the store is in use.
         if not path.exists():
             location.create(LOCK, b"")
+
         try:
             fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         except OSError:

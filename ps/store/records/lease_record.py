@@ -77,11 +77,9 @@ class LeaseHolder:
 
     def is_running(self) -> bool | None:
         """Return whether the holder is alive, or None if this process cannot tell."""
-        if (
-            not self.boot
-            or not self.namespace
-            or (self.boot, self.namespace) != boot_and_namespace_ids()
-        ):
+        # A PID has a meaning only within one boot and one PID namespace.
+        pid_scope = (self.boot, self.namespace)
+        if not all(pid_scope) or pid_scope != boot_and_namespace_ids():
             return None
         return is_process_alive(self.pid, self.started)
 
@@ -124,12 +122,12 @@ class LeaseRecord:
 
 def read_leases(location: Location) -> list[LeaseRecord]:
     """Return every readable lease record, oldest first. Raises StoreUnavailableError."""
-    found = []
+    records = []
     for fencing_token in fencing_tokens(location):
         record = read_lease(location, fencing_token)
         if record is not None:
-            found.append(record)
-    return found
+            records.append(record)
+    return records
 
 
 def active_lease(location: Location, now_us: int) -> LeaseRecord | None:
@@ -149,8 +147,8 @@ def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
 
 def fencing_tokens(location: Location) -> list[int]:
     """Return the fencing tokens of all lease records in ascending order, including corrupt records."""
-    found = (parse_fencing_token(info.name) for info in location.list(LEASES))
-    return sorted(fencing_token for fencing_token in found if fencing_token is not None)
+    tokens = (parse_fencing_token(info.name) for info in location.list(LEASES))
+    return sorted(fencing_token for fencing_token in tokens if fencing_token is not None)
 
 
 def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:

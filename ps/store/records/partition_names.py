@@ -27,4 +27,5 @@ def read_partition_names(location: Location) -> list[str]:
 
 def write_partition_names(location: Location, names: Iterable[str]) -> None:
     """Atomically replace the stored names. Raises StoreUnavailableError."""
-    location.write(PARTITIONS, [encode_record(FileKind.PARTITIONS, [[[name] for name in names]])])
+    entries = [[name] for name in names]
+    location.write(PARTITIONS, [encode_record(FileKind.PARTITIONS, [entries])])

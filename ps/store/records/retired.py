@@ -1,6 +1,7 @@
 """Read and write the stream offsets of deleted input files, which checkpoints share in one file (docs/design/checkpoints.md#retention).
 
-In their place, a checkpoint has one partition per pass. It is named after that file and holds their sum.
+Instead of these retired offsets, a checkpoint lists one pseudo-partition for each pass over the data. The name of
+that partition starts with the shared file's name, and its offset is the sum of the retired offsets.
 """
 
 from __future__ import annotations
@@ -36,6 +37,6 @@ def load_retired_offsets(location: Location, positions: Positions) -> Positions:
 def expand_retired_offsets(positions: Positions, retired: Positions) -> Positions:
     """Return the offsets with `retired`, which was read from their file, in place of the sums."""
     for file in retired_offset_files(positions):
-        active = {name: at for name, at in positions.items() if not name.startswith(file)}
+        active = {name: offset for name, offset in positions.items() if not name.startswith(file)}
         positions = retired | active
     return positions

@@ -87,6 +87,10 @@ def check_serving_record(location: Location) -> ServingRecord:
     fields = FieldReader(SERVING, payload, "serving record")
     if fields.length not in (4, 5, 6):
         raise fields.corruption_error("is not a list of 4 to 6")
+
+    # The last two fields are optional (see write_serving_record).
+    has_hold = fields.length >= 5
+    has_training_pause = fields.length == 6
     return ServingRecord(
         version=fields.read_int(),
         live=fields.read_str(),
@@ -105,8 +109,8 @@ def check_serving_record(location: Location) -> ServingRecord:
             )
             for entry in fields.read_entries("model", 6)
         ),
-        held=None if fields.length == 4 else _read_pause_state(fields.read_optional_nested("hold")),
-        is_training_paused=fields.length == 6 and fields.read_bool(),
+        held=_read_pause_state(fields.read_optional_nested("hold")) if has_hold else None,
+        is_training_paused=has_training_pause and fields.read_bool(),
     )
 
 
@@ -134,8 +138,10 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         for source in record.sources
     ]
     fields: list[object] = [record.version, record.live, shares, sources]
+
     # Earlier releases can read only a record without the later fields, so these are written only if needed.
-    if (held := record.held) is not None:
+    held = record.held
+    if held is not None:
         reasons = [[reason] for reason in held.reasons]
         others = [[name, *at] for name, at in held.others.items()]
         fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])

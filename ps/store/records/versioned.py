@@ -38,14 +38,15 @@ class VersionedRecord:
 
     def read_newer(self, location: Location, known: int) -> tuple[int, FieldReader] | None:
         """Return the highest version and its fields, or None if no version is above `known`."""
-        attempts = _ATTEMPTS
+        attempts_left = _ATTEMPTS
         while (version := max(self._versions(location), default=0)) > known:
             name = versioned_record_name(self.folder, version)
             try:
                 payload = decode_record(self.kind, location.read(name), name)
                 return version, FieldReader(name, payload, self.folder)
             except FileMissingError:
-                if not (attempts := attempts - 1):
+                attempts_left -= 1
+                if not attempts_left:
                     raise
             except CorruptFileError as error:
                 remedy = f"restore it from a backup, or delete it and repeat the {self.folder}"

@@ -13,6 +13,7 @@ from trilith.ps.store.records.versioned import VersionedRecord
 from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 
 if TYPE_CHECKING:
+    from trilith.ps.block.fields import FieldReader
     from trilith.ps.store.location import Location
     from trilith.ps.withdrawals import ServedWithdrawals
 
@@ -22,19 +23,27 @@ _RECORD = VersionedRecord(WITHDRAWALS, FileKind.WITHDRAWALS)
 def read_withdrawals(location: Location, known: Withdrawals | None = None) -> Withdrawals:
     """Return the newest withdrawals, which may be the `known` ones. Raises StoreError."""
     known = known or Withdrawals()
-    if (newer := _RECORD.read_newer(location, known.version)) is None:
+    newer = _RECORD.read_newer(location, known.version)
+    if newer is None:
         return known
+
     version, fields = newer
-    changes = []
+    changes = [_read_entries(fields, is_withdrawn=True)]
     # The ended withdrawals come last, because earlier releases neither write nor read them.
-    for is_withdrawn in (True, False) if fields.length > 2 else (True,):
-        keys = fields.read_bytes()
-        times = fields.read_bytes()
-        if len(keys) != len(times) or len(keys) % 8:
-            raise fields.corruption_error("does not have one time for each item")
-        times_us = np.frombuffer(times, "<i8")
-        changes.append(WithdrawalChange(np.frombuffer(keys, "<i8"), is_withdrawn, times_us))
+    if fields.length > 2:
+        changes.append(_read_entries(fields, is_withdrawn=False))
     return replace(Withdrawals().apply(changes), version=version)
+
+
+def _read_entries(fields: FieldReader, *, is_withdrawn: bool) -> WithdrawalChange:
+    """Read two fields: the keys of some withdrawals and their times, each as int64[n]."""
+    keys = fields.read_bytes()
+    times_us = fields.read_bytes()
+    if len(keys) != len(times_us) or len(keys) % 8:
+        raise fields.corruption_error("does not have one time for each item")
+    return WithdrawalChange(
+        np.frombuffer(keys, "<i8"), is_withdrawn, np.frombuffer(times_us, "<i8")
+    )
 
 
 def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
@@ -44,7 +53,8 @@ def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
 
 def write_withdrawals(location: Location, withdrawals: Withdrawals, term: int) -> Withdrawals:
     """Store the withdrawals, and return them as stored. `term` is the writer's fencing token. Raises StoreError."""
-    masks = withdrawals.is_withdrawn, ~withdrawals.is_withdrawn
-    arrays = (array[mask] for mask in masks for array in (withdrawals.keys, withdrawals.times_us))
-    fields: list[object] = [array.astype("<i8").tobytes() for array in arrays]
+    fields: list[object] = []
+    for selected in (withdrawals.is_withdrawn, ~withdrawals.is_withdrawn):
+        fields.append(withdrawals.keys[selected].astype("<i8").tobytes())
+        fields.append(withdrawals.times_us[selected].astype("<i8").tobytes())
     return replace(withdrawals, version=_RECORD.write(location, fields, withdrawals.version, term))
