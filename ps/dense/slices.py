@@ -70,16 +70,17 @@ def is_sliced(size: int, optimizer: Optimizer) -> bool:
 @lru_cache(maxsize=1 << 16)
 def parse_slice_key(key: str) -> Slice | None:
     """Parse the key of a slice. Return None for the name of a whole variable."""
-    found = _KEY.fullmatch(key)
-    if found is None:
+    match = _KEY.fullmatch(key)
+    if match is None:
         return None
-    return Slice(found[1], tuple(map(int, found[4].split("x"))), int(found[2]), int(found[3]))
+    name, shard, shards, shape = match.groups()
+    return Slice(name, tuple(map(int, shape.split("x"))), int(shard), int(shards))
 
 
 def variable_name(key: str) -> str:
     """Return a dense variable's name, given the key of the variable or of one of its slices."""
-    found = parse_slice_key(key)
-    return key if found is None else found.name
+    piece = parse_slice_key(key)
+    return key if piece is None else piece.name
 
 
 def split_deltas(
@@ -131,15 +132,16 @@ def join_weights_lazily(held: Mapping[str, F32], before: Mapping[str, F32]) -> M
     incomplete = {variable_name(key) for key in held} - whole.keys() - sliced.keys()
     if not sliced and not incomplete:
         return whole
+
     earlier = before.variables if isinstance(before, _LazyJoinedWeights) else before
     variables: dict[str, F32 | _PendingSlices] = {
         **whole,
         **{name: earlier[name] for name in incomplete if name in earlier},
     }
     for name, (shape, slices) in sliced.items():
-        known = earlier.get(name)
-        if isinstance(known, _PendingSlices) and [*map(id, known.slices)] == [*map(id, slices)]:
-            variables[name] = known
+        previous = earlier.get(name)
+        if isinstance(previous, _PendingSlices) and previous.has_same_arrays(slices):
+            variables[name] = previous
         else:
             variables[name] = _PendingSlices(shape, slices)
     return _LazyJoinedWeights(variables)
@@ -153,6 +155,9 @@ class _PendingSlices:
     slices: Sequence[F32]
     whole: F32 | None = None
 
+    def has_same_arrays(self, slices: Sequence[F32]) -> bool:
+        return list(map(id, self.slices)) == list(map(id, slices))
+
 
 class _LazyJoinedWeights(Mapping[str, F32]):
     """A thread-safe mapping of dense variables by name, each reassembled from its slices on first access."""
@@ -161,12 +166,12 @@ class _LazyJoinedWeights(Mapping[str, F32]):
         self.variables = variables
 
     def __getitem__(self, name: str) -> F32:
-        found = self.variables[name]
-        if not isinstance(found, _PendingSlices):
-            return found
-        if found.whole is None:
-            found.whole = np.concatenate(found.slices).reshape(found.shape)
-        return found.whole
+        variable = self.variables[name]
+        if not isinstance(variable, _PendingSlices):
+            return variable
+        if variable.whole is None:
+            variable.whole = np.concatenate(variable.slices).reshape(variable.shape)
+        return variable.whole
 
     def __contains__(self, name: object) -> bool:
         return name in self.variables
@@ -183,16 +188,16 @@ def _group_slices(
 ) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
     """Split `held` into unsliced variables and complete sliced ones, each as (shape, slices in order)."""
     whole: dict[str, T] = {}
-    found: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
+    by_variable: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
     for key, value in held.items():
         piece = parse_slice_key(key)
         if piece is None:
             whole[key] = value
         else:
-            found.setdefault((piece.name, piece.shape, piece.shards), {})[piece.shard] = value
+            by_variable.setdefault((piece.name, piece.shape, piece.shards), {})[piece.shard] = value
     return whole, {
         name: (shape, [slices[shard] for shard in range(shards)])
-        for (name, shape, shards), slices in found.items()
+        for (name, shape, shards), slices in by_variable.items()
         if slices.keys() == set(range(shards))
     }
 

@@ -54,7 +54,7 @@ class DenseSpec:
                 f"dense variable {self.name!r} has shape {self.shape}; every dimension must be at least 1"
             )
         if self.init_scale is not None:
-            Initializer("uniform", self.init_scale)
+            Initializer("uniform", self.init_scale)  # raises SpecError for an invalid scale
 
     @property
     def size(self) -> int:

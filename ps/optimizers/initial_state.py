@@ -21,6 +21,7 @@ def initial_state(optimizer: Optimizer, weights: F32, *, are_trained: bool = Fal
     FTRL computes its weights from its state, so its state is set to reproduce the given weights.
     are_trained: Also offset its penalties, which would otherwise shrink the weights at their first step.
     """
+    # Every row starts with the state that the kernel gives a row of zeros.
     width = weights.shape[1]
     words = np.zeros(width + optimizer.state_width(width), np.float32)
     init_variable(
@@ -29,16 +30,19 @@ def initial_state(optimizer: Optimizer, weights: F32, *, are_trained: bool = Fal
         words,
         np.int64(width),
         optimizer.hyperparameters(),
-        np.float32(0.0),
+        np.float32(0.0),  # zeros need no scale, seed or key
         np.uint64(0),
         np.uint64(0),
     )
     state: F32 = np.tile(words[width:], (len(weights), 1))
+
+    # FTRL's state starts with z. Before any gradient, w = -(z - l1 sign(z)) / (beta / alpha + l2), so solve for z.
     if isinstance(optimizer, FtrlProximal):
         state[:, :width] = weights * -np.float32(optimizer.beta / optimizer.alpha)
         if are_trained:
             state[:, :width] -= optimizer.l2 * weights + optimizer.l1 * np.sign(weights)
     if are_trained and isinstance(optimizer, GroupLassoFtrl):
+        # The group penalty shortens the row's z by group_l21 * sqrt(width), so lengthen z by as much.
         norms = np.linalg.norm(weights, axis=1, keepdims=True).clip(min=1e-18)
         state[:, :width] -= optimizer.group_l21 * width**0.5 * weights / norms
     return state

@@ -99,8 +99,8 @@ class Kalman(Optimizer):
         """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.kalman."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
         return pad_hyperparameters(
-            self.variance / self.fields,
-            self.interaction / pairs,
+            self.variance / self.fields,  # the prior variance of one linear weight
+            self.interaction / pairs,  # the prior variance of one pair's dot product
             self.forgetting / self.fields,
             max(1.0, 1.0 + self.redundancy * (self.fields - 2)),
             self.gain_rate,
@@ -113,9 +113,9 @@ class Kalman(Optimizer):
 
         The value is divided by the square root of the `redundancy` factor, which would otherwise inflate it.
         """
-        first, counted_twice = self.hyperparameters()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
-        reported = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first
-        evidence: F32 = np.maximum(reported, 0) / np.sqrt(counted_twice)
+        prior_variance, redundancy = self.hyperparameters()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
+        gained_precision = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / prior_variance
+        evidence: F32 = np.maximum(gained_precision, 0) / np.sqrt(redundancy)
         return evidence
 
     def prior_variance(self, fields: int) -> float:

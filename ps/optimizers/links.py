@@ -13,11 +13,14 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64
 
 Link = Literal["logit", "identity", "log"]
-# An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
+# The limit of an example's Newton step, error / curvature, in logits. Without it, a rare label could cause overshoot.
 _LARGEST_MOVE = 5.0
+# This keeps logarithms finite if the labels are 0.
+_TINY = 1e-30
 
 
 def _effective_scale(weights: F64) -> float:
+    """Return the factor that makes the weights sum to their effective sample size, sum(w)^2 / sum(w^2)."""
     return float(weights.sum() / (weights @ weights or 1.0))
 
 
@@ -32,13 +35,17 @@ class LinkLoss:
         self._link = link
         self._labels = labels.astype(np.float64)
         self.weights = weights.astype(np.float64)
-        # The number of examples of the stream, and the factor that makes a sample's total() as noisy as any other.
+        # The number of examples in the stream that these examples stand for.
         self.count = float(len(labels))
-        self._evidence = 1.0
-        if (is_sampled := weights < 0).any():
+        # total() counts a sample by its effective size, so that it is as noisy as the loss of unsampled examples.
+        self._loss_scale = 1.0
+
+        is_sampled = weights < 0
+        if is_sampled.any():
+            # Sampled weights are already counts of examples, so they only lose their sign.
             self.weights *= np.where(is_sampled, -1, _effective_scale(self.weights[~is_sampled]))
             self.count = float(np.where(is_sampled, self.weights, 1).sum())
-            self._evidence = _effective_scale(self.weights)
+            self._loss_scale = _effective_scale(self.weights)
         else:
             self.weights *= _effective_scale(self.weights)
 
@@ -49,7 +56,7 @@ class LinkLoss:
         if self._link == "log":
             means: F64 = np.exp(values.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
             return means
-        return 0.5 + 0.5 * np.tanh(0.5 * values)
+        return 0.5 + 0.5 * np.tanh(0.5 * values)  # the sigmoid, without overflow
 
     def total(self, logits: F32 | F64) -> float:
         """Return half the deviance, which is 0 for exact predictions. It is in nats if the dispersion is 1."""
@@ -58,20 +65,24 @@ class LinkLoss:
             losses = np.logaddexp(0, logits) - labels * logits
         elif self._link == "log":
             means = self._predictions(logits)
-            losses = labels * np.log(np.maximum(labels, 1e-30) / means) - labels + means
+            losses = labels * np.log(np.maximum(labels, _TINY) / means) - labels + means
         else:
             losses = 0.5 * (labels - logits) ** 2
-        return self._evidence * float(self.weights @ losses)
+        return self._loss_scale * float(self.weights @ losses)
 
     def derivatives(self, logits: F32) -> tuple[F32, F32, float]:
         """Return each example's weighted error (label minus prediction) and curvature, and the dispersion."""
         predictions = self._predictions(logits)
         weights = self.weights
         errors = self._labels - predictions
+
+        # The curvature is the variance of a label with the mean p: 1 (normal), p (Poisson) or p (1 - p) (binary).
         curvatures = np.ones_like(predictions)
         if self._link != "identity":
             curvatures = predictions * (1 if self._link == "log" else 1 - predictions)
             curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
+
+        # The dispersion is the ratio of the observed squared errors to those variances.
         dispersion = float(weights @ errors**2 / (weights @ curvatures or 1.0))
         return (
             (weights * errors).astype(np.float32),
@@ -81,8 +92,8 @@ class LinkLoss:
 
     def best_offset(self, logits: F32) -> float:
         """Return the constant that, added to the logits, fits numeric labels best."""
-        labels = self.weights @ self._labels
-        predictions = self.weights @ self._predictions(logits)
+        label_sum = self.weights @ self._labels
+        prediction_sum = self.weights @ self._predictions(logits)
         if self._link == "log":
-            return math.log((labels + 1e-30) / (predictions + 1e-30))
-        return float((labels - predictions) / (self.weights.sum() or 1))
+            return math.log((label_sum + _TINY) / (prediction_sum + _TINY))
+        return float((label_sum - prediction_sum) / (self.weights.sum() or 1))

@@ -60,8 +60,9 @@ class QuantileSketch(SampleMerger):
         return shape[0]
 
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
-        fits = samples.ndim == 2 and shape == (len(samples), ROW_WIDTH) and samples.size
-        if not fits or samples.dtype != np.float32 or not samples[0, 0] >= 1:
+        has_shape = samples.ndim == 2 and shape == (len(samples), ROW_WIDTH) and samples.size > 0
+        is_valid = has_shape and samples.dtype == np.float32 and samples[0, 0] >= 1
+        if not is_valid:
             raise ShapeError(
                 f"the samples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
                 f"expected float32[{shape[0]}, n] with a weight of at least 1 in the first row"
@@ -89,14 +90,21 @@ def sample_columns(values: F32, columns: I64) -> F32:
 
 def fill_missing_quantiles(known: F32, samples: F32) -> F32:
     """Return running quantiles in which the columns without any have those of the samples."""
-    if known[1:, 0].all():
+    counts = known[:, 0]
+    if counts[1:].all():
         return known
-    is_new = (known[:, 0] <= 0) & (samples[:, 0] < MISSING)
+
+    # Samples are sorted, and missing values come last.
+    has_values = samples[:, 0] < MISSING
+    is_new = (counts <= 0) & has_values
     if not is_new[1:].any():
         return known
-    is_new[0] = True
-    own = np.zeros((np.count_nonzero(is_new), ROW_WIDTH), np.float32)
-    QuantileSketch().merge(own, np.zeros(len(own) * SKETCH_WIDTH, np.float32), samples[is_new])
+
+    is_new[0] = True  # merge() needs the first row, which holds the samples' weight
+    estimated = np.zeros((np.count_nonzero(is_new), ROW_WIDTH), np.float32)
+    QuantileSketch().merge(
+        estimated, np.zeros(len(estimated) * SKETCH_WIDTH, np.float32), samples[is_new]
+    )
     known = known.copy()
-    known[is_new] = own
+    known[is_new] = estimated
     return known

@@ -41,16 +41,21 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
         raise SpecError(
             f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}"
         )
+
     optimizer = OPTIMIZERS[kind]
-    known = configurable_fields(optimizer)
+    fields = configurable_fields(optimizer)
     values: dict[str, Any] = {}
     for key, value in settings.items():
         if key == "kind":
             continue
-        if key not in known:
-            raise SpecError(f"optimizer {kind} has no setting {key!r}; it takes {', '.join(known)}")
-        wants_bool = isinstance(known[key].default, bool)
-        if wants_bool != isinstance(value, bool) or not isinstance(value, (bool, int, float)):
+        if key not in fields:
+            raise SpecError(
+                f"optimizer {kind} has no setting {key!r}; it takes {', '.join(fields)}"
+            )
+
+        wants_bool = isinstance(fields[key].default, bool)
+        is_bool = isinstance(value, bool)
+        if is_bool != wants_bool or not isinstance(value, (bool, int, float)):
             wanted = "true or false" if wants_bool else "a number"
             raise SpecError(f"optimizer {kind}: {key} is {value!r}; set it to {wanted}")
         values[key] = value if wants_bool else float(value)

@@ -21,14 +21,21 @@ def sample_by_error(loss: LinkLoss, logits: F32, share: float, key: bytes) -> tu
     Large errors, such as those of rare labels, are preferred, as in local case-control sampling (Fithian and
     Hastie 2014). Weighted sums are unbiased. `key` identifies the batch, and its hash is the only randomness.
     """
-    errors = loss.derivatives(logits)[0]
+    errors, _, _ = loss.derivatives(logits)
     weights = loss.weights
-    sizes = np.abs(errors, dtype=np.float64)
+    error_sizes = np.abs(errors, dtype=np.float64)
+
+    # Each example's probability mixes its relative weight and its relative error, which both average 1.
     chances = _UNIFORM * weights / (weights.mean() or 1)
-    chances += (1 - _UNIFORM) * sizes / (sizes.mean() or 1)
+    chances += (1 - _UNIFORM) * error_sizes / (error_sizes.mean() or 1)
     chances = np.minimum(share * chances, 1)
-    # Even steps through the sorted errors keep their sum nearly exact.
+
+    # Systematic sampling takes an example whenever the running sum of the probabilities passes an integer.
+    # Doing so in the order of the errors keeps their weighted sum nearly exact.
     order = np.argsort(errors)
-    steps = np.floor(chances[order].cumsum() + xxhash.xxh32_intdigest(key) / 2**32)
-    rows = np.sort(order[np.diff(steps, prepend=0) > 0])
+    random_start = xxhash.xxh32_intdigest(key) / 2**32
+    taken_so_far = np.floor(chances[order].cumsum() + random_start)
+    is_taken = np.diff(taken_so_far, prepend=0) > 0
+
+    rows = np.sort(order[is_taken])
     return rows, (weights[rows] / chances[rows]).astype(np.float32)

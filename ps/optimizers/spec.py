@@ -63,7 +63,8 @@ class Optimizer:
     def __post_init__(self) -> None:
         optimizer: type = type(self)
         for name, (least, most, advice) in _setting_ranges(optimizer):
-            if not least <= (value := getattr(self, name)) <= most:
+            value = getattr(self, name)
+            if not least <= value <= most:
                 raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
 
     def state_width(self, width: int) -> int:
@@ -99,9 +100,9 @@ class Optimizer:
 
     def with_learning_rate(self, learning_rate: float) -> Self:
         """Return a copy with another learning rate, for a per-slot override. Raises SpecError."""
-        mine: Any = self
-        made: Self = replace(mine, learning_rate=learning_rate)
-        return made
+        optimizer: Any = self  # only the subclasses are dataclasses
+        changed: Self = replace(optimizer, learning_rate=learning_rate)
+        return changed
 
 
 class SampleMerger(Optimizer, ABC):
@@ -153,4 +154,4 @@ def configurable_fields(optimizer: Any) -> dict[str, Field[Any]]:
 def _setting_ranges(optimizer: type) -> list[tuple[str, Range]]:
     """Return the valid range of each setting. This is cached, because trilith.torch builds optimizers at every step."""
     keys = {name: field.metadata for name, field in configurable_fields(optimizer).items()}
-    return [(name, about["within"]) for name, about in keys.items() if "within" in about]
+    return [(name, metadata["within"]) for name, metadata in keys.items() if "within" in metadata]

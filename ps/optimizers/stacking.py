@@ -5,6 +5,14 @@ and co-moments of its terms, and solves a ridge regression after each step. Besi
 stumps (x > threshold), which are chosen by boosting on the latest examples.
 
 Each step's examples test the regression before they train it (docs/design/optimizers.md#bounds).
+
+For an example with the centered terms x, the error e and the curvature h at the correction c, the target is e + h c.
+The state holds these decayed sums over the examples:
+
+    mass = sum(h)         target = sum(e + h c)
+    moments = sum(h x x^T)         target_moments = sum((e + h c) x)
+
+Then weights = (moments + diag(prior precisions))^-1 target_moments, and intercept = target / (mass + its prior).
 """
 
 from __future__ import annotations
@@ -44,7 +52,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The rows of a sample, which has one column per example. Row 1 + i belongs to row i of the variable.
-_LABEL, _IMPORTANCE, _LOGIT = 1, 0, 1 + LOGIT
+_IMPORTANCE = 0
+_LABEL = 1
+_LOGIT = 1 + LOGIT
+
 # The state starts with the number of buffered examples, the number of full buffers so far, and the sums of
 # curvatures and of weighted targets. The co-moments with the target, those of the terms, and the buffer follow.
 _FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
@@ -55,28 +66,47 @@ _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
 FIRST_STEP = 64
 # A few numeric labels already determine a slope, so their first step is split again. A fit to fewer labels than
 # these would mostly cancel what the model learns in later passes.
-_FEWEST_LABELS, _FIRST_NUMERIC_STEP = 8, 4
+_FEWEST_LABELS = 8
+_FIRST_NUMERIC_STEP = 4
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
+
 # The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
 # precision is _PER_VARIANCE times its variance plus _LEAST_VARIANCE, which makes the prior free of units.
-_OF_INTERCEPT, _OF_LOGIT, _OF_STUMP = 20.0, 20.0, 200.0
-_PER_VARIANCE, _LEAST_VARIANCE = 200.0, 0.05
+_INTERCEPT_PRIOR = 20.0
+_LOGIT_PRIOR = 20.0
+_STUMP_PRIOR = 200.0
+_PER_VARIANCE = 200.0
+_LEAST_VARIANCE = 0.05
 # A numeric label has this weak prior on the logit and the numbers, so that the numbers can replace a logit that is
-# still changing. The priors of its other linear terms, which are many, are stronger by this factor.
-_OF_SLOPE, _OF_COUNTS = 1.0, 2.0
+# still changing.
+_SLOPE_PRIOR = 1.0
+# The priors of a numeric label's other linear terms, which are many, are stronger by this factor.
+_COUNT_PRIOR_FACTOR = 2.0
 # Fewer linear terms than this share the same total prior variance, so each may be larger.
 _MANY_TERMS = 64
-# A numeric label's priors grow with the running variance of its errors, which takes an unused cell of the variable.
-# Its lower bound keeps the priors above the rounding errors of the sums.
-_NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
-# Other unused cells hold the share of the fitted weights that is stored and applied (0 in the variables of earlier
-# releases), the recent loss against the input in nats, the previous step's best offset, and the failed solves.
-INFLUENCE, _DEFICIT = (LOGIT, THRESHOLD), (LOGIT, INPUT)
-_OFFSET, _FAILURES = (INTERCEPT, MEAN), (INTERCEPT, INPUT)
-# The row of each input holds the number of examples in its full buffers. A sample keeps at least _UNSAMPLED divided
-# by this age, and at least _LEAST_SHARE, of a batch's examples.
-_AGE, _UNSAMPLED, _LEAST_SHARE = THRESHOLD, 8 * BUFFERED, 1 / 16
+
+# These (row, column) cells of the variable belong to no term, so they hold other values.
+# The running variance of a numeric label's errors, with which its priors grow.
+_NOISE = (INTERCEPT, THRESHOLD)
+# The share of the fitted weights that is stored and applied. It is 0 in the variables of earlier releases.
+INFLUENCE = (LOGIT, THRESHOLD)
+# The recent excess of the regression's loss over that of the uncorrected logits, in nats.
+_DEFICIT = (LOGIT, INPUT)
+# The constant correction that fitted the previous step best.
+_OFFSET = (INTERCEPT, MEAN)
+# The number of failed solves.
+_FAILURES = (INTERCEPT, INPUT)
+# In the row of each input, this column holds the input's age: the number of examples in its full buffers.
+_AGE = THRESHOLD
+
+# This lower bound of the noise keeps the priors above the rounding errors of the sums.
+_LEAST_NOISE = 0.01
+# A smaller sum of curvatures is too close to 0 to divide by.
+_LEAST_MASS = 1e-6
+# A sample keeps at least _UNSAMPLED divided by the age, and at least _LEAST_SHARE, of a batch's examples.
+_UNSAMPLED = 8 * BUFFERED
+_LEAST_SHARE = 1 / 16
 # A loss of up to this many nats, which is odds of 20 to 1, may be due to chance.
 _CHANCE_LOSS = math.log(20)
 # The deficit covers about the last five steps.
@@ -86,11 +116,16 @@ _SHARES = 0.5 ** np.arange(8)
 # A bound on the relative rounding error of the sums. A prior of this size keeps duplicate columns solvable.
 _ROUNDING = 1e-5
 # A curvature is large if it exceeds the mean of its step by this factor.
-_LARGE = 3.0
+_LARGE_CURVATURE = 3.0
+
 # Each full buffer adds this many stumps. Once all are in use, every _RENEWAL-th buffer replaces the weakest.
-_ADDED, _RENEWAL = 16, 16
+_STUMPS_PER_ROUND = 16
+_RENEWAL = 16
 # Boosting: the number of bins, the fewest examples on each side of a stump, the L2 penalty and the shrinkage.
-_BINS, _LEAST_SIDE, _PENALTY, _SHRINKAGE = 32, 40, 5.0, 0.5
+_BINS = 32
+_LEAST_SIDE = 40
+_PENALTY = 5.0
+_SHRINKAGE = 0.5
 # The bins are quantiles of every few examples.
 _THINNING = 2
 
@@ -130,30 +165,44 @@ class StackedRegression(SampleMerger):
         return 1 + INPUTS + self.inputs
 
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
+        """Append the examples to the buffer, and fit the regression whenever they complete a step."""
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
             filled = int(state[_FILLED])
-            rounds = int(state[_ROUNDS])
             step = _examples_per_step(state, self.link, is_eager=self.is_eager)
-            end = min(filled + samples.shape[1], (filled // step + 1) * step)
-            buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
+            step_end = (filled // step + 1) * step
+            end = min(filled + samples.shape[1], step_end)
+
+            buffer[:, filled:end] = samples[:, : end - filled]
+            samples = samples[:, end - filled :]
             state[_FILLED] = end % BUFFERED
-            if end % step:
-                return
-            fit = _RegressionFit(self, weights, state)
-            # The store of an earlier release may have buffered several first steps.
-            begin = 0 if step <= FIRST_STEP and not state[_MASS] else end - step
-            weights[:, WEIGHT] /= weights[INFLUENCE] or 1
-            weights[INFLUENCE] = 1
-            fit.add(buffer, begin, end, step // _STEPS[0] | 1)
-            fit.solve()
-            if end == BUFFERED:
-                fit.ages += np.where(buffer[_IMPORTANCE] < 0, -buffer[_IMPORTANCE], 1).sum()
-                # The count cycles, because float32 cannot count forever.
-                state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
-                if rounds * _ADDED < self.stumps or (rounds + 1) % _RENEWAL == 0:
-                    fit.replace_weak_stumps(buffer)
-            weights[:, WEIGHT] *= weights[INFLUENCE]
+            if end == step_end:
+                self._fit_step(weights, state, buffer, end, step)
+
+    def _fit_step(self, weights: F32, state: F32, buffer: F32, end: int, step: int) -> None:
+        """Fit the `step` buffered examples before `end`, and renew the stumps if the buffer is full."""
+        fit = _RegressionFit(self, weights, state)
+        # The store of an earlier release may have buffered several first steps.
+        is_first_fit = step <= FIRST_STEP and not state[_MASS]
+        begin = 0 if is_first_fit else end - step
+        # An odd stride that samples about _STEPS[0] curvatures of the step.
+        stride = (step // _STEPS[0]) | 1
+
+        # The stored weights are scaled by the influence. Fit the full weights, and scale them again at the end.
+        weights[:, WEIGHT] /= weights[INFLUENCE] or 1
+        weights[INFLUENCE] = 1
+        fit.add(buffer, begin, end, stride)
+        fit.solve()
+
+        if end == BUFFERED:
+            fit.ages += np.where(buffer[_IMPORTANCE] < 0, -buffer[_IMPORTANCE], 1).sum()
+            rounds = int(state[_ROUNDS])
+            # The count cycles, because float32 cannot count forever.
+            state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
+            has_unused_stumps = rounds * _STUMPS_PER_ROUND < self.stumps
+            if has_unused_stumps or (rounds + 1) % _RENEWAL == 0:
+                fit.replace_weak_stumps(buffer)
+        weights[:, WEIGHT] *= weights[INFLUENCE]
 
     def failure_count(self, weights: F32) -> int:
         return int(weights[_FAILURES])
@@ -247,7 +296,8 @@ def pack_examples(values: F32, columns: I64, logits: F32, labels: F32, weights: 
     """
     samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)
     write_samples(np.ascontiguousarray(values), np.arange(len(values)), columns, samples[_LOGIT:])
-    samples[_LABEL], samples[_IMPORTANCE] = labels, 1 if weights is None else weights
+    samples[_LABEL] = labels
+    samples[_IMPORTANCE] = 1 if weights is None else weights
     samples[_LOGIT] = bound_logits(logits)
     return samples
 
@@ -282,9 +332,12 @@ class _RegressionFit:
         self._is_eager = spec.is_eager
         self.ages = weights[INPUTS : INPUTS + spec.inputs, _AGE]
         self._stumps = weights[INPUTS + spec.inputs :]
+
+        # `_linear` and `_rows` hold the variable's row of each term. `_slopes` holds indexes of terms.
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
         self._slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
+
         n = len(self._rows)
         self._target_moments = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
@@ -324,30 +377,36 @@ class _RegressionFit:
 
         Returns the share of the old evidence to keep, and the corrections at which to linearize the loss.
         """
-        unit = self._noise_variance
+        noise = self._noise_variance
         variable = self._variable
-        plain = loss.total(logits) / unit
-        corrected = loss.total(logits + corrections) / unit
+        plain_loss = loss.total(logits) / noise
+        corrected_loss = loss.total(logits + corrections) / noise
+
+        # If the corrections have recently lost more than chance explains, apply only their best share.
         steps = loss.count / len(logits)  # a sample stands for several steps
-        deficit = _DEFICIT_DECAY**steps * variable[_DEFICIT] + corrected - plain
+        deficit = _DEFICIT_DECAY**steps * variable[_DEFICIT] + corrected_loss - plain_loss
         variable[_DEFICIT] = min(deficit, 2 * _CHANCE_LOSS)  # so that one good step can end it
         if variable[_DEFICIT] > _CHANCE_LOSS:
             losses = [loss.total(logits + share * corrections) for share in _SHARES]
             variable[INFLUENCE] = _SHARES[np.argmin(losses)]
-        # The model beneath follows the level of numeric labels slowly, so both may have missed a change.
-        simple = np.zeros_like(corrections)
-        simple_loss = plain
+
+        # The baseline is no correction or, if that is better, the previous step's best constant. The base model
+        # follows the level of numeric labels slowly, so it may have missed the same change as the regression.
+        baseline = np.zeros_like(corrections)
+        baseline_loss = plain_loss
         if self._link != "logit":
             offsets = np.full_like(logits, variable[_OFFSET])
             variable[_OFFSET] = loss.best_offset(logits)
-            if (shifted := loss.total(logits + offsets) / unit) < plain:
-                simple = offsets
-                simple_loss = shifted
-        if corrected <= simple_loss + _CHANCE_LOSS:
+            shifted_loss = loss.total(logits + offsets) / noise
+            if shifted_loss < plain_loss:
+                baseline = offsets
+                baseline_loss = shifted_loss
+
+        if corrected_loss <= baseline_loss + _CHANCE_LOSS:
             return 1.0, corrections
         # The stream has changed, so larger samples follow.
         self.ages[:] = np.minimum(self.ages, _UNSAMPLED / _LEAST_SHARE) / 2
-        return ((simple_loss + _CHANCE_LOSS) / corrected) ** steps, simple
+        return ((baseline_loss + _CHANCE_LOSS) / corrected_loss) ** steps, baseline
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Test the weights on some examples, linearize their loss, and add it to the sums."""
@@ -356,57 +415,78 @@ class _RegressionFit:
         loss = self._loss(samples)
         logits = samples[_LOGIT]
         x, corrections = self._centered_terms(buffer, begin, end)
-        kept = np.float32(max(1 - loss.count / _HORIZON, 0))
+
+        decay = np.float32(max(1 - loss.count / _HORIZON, 0))
         if state[_MASS]:
             share, corrections = self._test(loss, logits, corrections)
-            kept *= np.float32(share)
+            decay *= np.float32(share)
+
         # With bounded logits, large weights cannot cause larger targets, and so cannot feed their own growth.
         corrections = np.clip(corrections, -LARGEST_LOGIT - logits, LARGEST_LOGIT - logits)
         errors, curvatures, noise = loss.derivatives(logits + corrections)
-        # A sample of the curvatures is enough. They only scale the steps, and all errors still count. It holds
-        # every example with a rare label or a rare input, whose error would overshoot without its curvature.
-        is_large = curvatures > _LARGE * curvatures.mean()
-        if stride > 1:
-            variances = 1 / (kept * self._moments.diagonal() + self._prior_precisions())
-            is_large |= stride * curvatures * (variances.astype(np.float32) @ np.square(x)) > 1
-        chosen = np.flatnonzero(is_large | (np.arange(len(errors)) % stride == 0))
-        curvatures = np.where(is_large, curvatures, stride * curvatures)[chosen]
-        mass = kept * state[_MASS]
-        target = kept * state[_TARGET]
-        total = mass + curvatures.sum()
-        if total < 1e-6:
+        chosen, curvatures = self._sample_curvatures(x, curvatures, decay, stride)
+
+        old_mass = decay * state[_MASS]
+        target = decay * state[_TARGET]
+        new_mass = old_mass + curvatures.sum()
+        if new_mass < _LEAST_MASS:
             return
         if self._link != "logit":
-            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * (
-                1 - min(mass / total, kept)
-            )
+            rate = 1 - min(old_mass / new_mass, decay)
+            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * rate
+
         # Center on the new means first, because uncentered sums would lose too much precision in float32.
-        some = x.take(chosen, axis=1)
+        sampled_x = x.take(chosen, axis=1)
         targets = errors
-        moved = some @ (curvatures / total)
+        mean_shift = sampled_x @ (curvatures / new_mass)
         targets[chosen] += curvatures * corrections[chosen]
         target += targets.sum()
-        self._target_moments *= kept
-        self._target_moments += x @ targets - target * moved
-        some -= moved[:, None]
-        some *= np.sqrt(curvatures)
-        self._moments *= kept
-        self._moments += some @ some.T
-        self._moments += np.outer(mass * moved, moved)
-        self._variable[self._rows, MEAN] += moved
-        state[_MASS], state[_TARGET] = total, target
+        self._target_moments *= decay
+        self._target_moments += x @ targets - target * mean_shift
+
+        sampled_x -= mean_shift[:, None]
+        sampled_x *= np.sqrt(curvatures)
+        self._moments *= decay
+        self._moments += sampled_x @ sampled_x.T
+        self._moments += np.outer(old_mass * mean_shift, mean_shift)
+
+        self._variable[self._rows, MEAN] += mean_shift
+        state[_MASS] = new_mass
+        state[_TARGET] = target
+
+    def _sample_curvatures(
+        self, x: F32, curvatures: F32, decay: np.float32, stride: int
+    ) -> tuple[I64, F32]:
+        """Return the indexes of every `stride`-th example and of the influential ones, and their reweighted curvatures.
+
+        A sample is enough, because curvatures only scale the steps, and all errors still count. It holds every example
+        with a rare label or a rare input, whose error would overshoot without its curvature.
+        """
+        is_large = curvatures > _LARGE_CURVATURE * curvatures.mean()
+        if stride > 1:
+            weight_variances = 1 / (decay * self._moments.diagonal() + self._prior_precisions())
+            logit_variances = weight_variances.astype(np.float32) @ np.square(x)
+            is_large |= stride * curvatures * logit_variances > 1
+
+        is_on_stride = np.arange(len(curvatures)) % stride == 0
+        chosen = np.flatnonzero(is_large | is_on_stride)
+        return chosen, np.where(is_large, curvatures, stride * curvatures)[chosen]
 
     def _prior_precisions(self) -> F64:
         """Return the precision of each weight's prior, on the scale of the sums."""
         diagonal = self._moments.diagonal().astype(np.float64)
         linear = len(self._linear)
-        prior = _PER_VARIANCE * (diagonal / max(self._state.item(_MASS), 1e-6) + _LEAST_VARIANCE)
+        prior = _PER_VARIANCE * (
+            diagonal / max(self._state.item(_MASS), _LEAST_MASS) + _LEAST_VARIANCE
+        )
         if self._is_eager:
             prior *= min(linear / _MANY_TERMS, 1)
-        prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
+        prior[0] = _LOGIT_PRIOR
+        prior[linear:] = _STUMP_PRIOR
+
         if self._link != "logit":
-            prior[1:linear] *= _OF_COUNTS
-            prior[self._slopes] = _OF_SLOPE
+            prior[1:linear] *= _COUNT_PRIOR_FACTOR
+            prior[self._slopes] = _SLOPE_PRIOR
         if self._is_eager:
             # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM. A weight
             # counts as at most 1, or it could remove its own prior.
@@ -417,19 +497,27 @@ class _RegressionFit:
         """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums."""
         state = self._state
         variable = self._variable
-        used = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
-        matrix = self._moments[:used, :used].astype(np.float64)
+        terms = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
+        matrix = self._moments[:terms, :terms].astype(np.float64)
         with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError):
-            matrix[np.diag_indices_from(matrix)] += self._prior_precisions()[:used]
-            weights = np.linalg.solve(matrix, self._target_moments[:used])
-            intercept = state[_TARGET] / (state.item(_MASS) + _OF_INTERCEPT * self._noise_variance)
+            matrix[np.diag_indices_from(matrix)] += self._prior_precisions()[:terms]
+            weights = np.linalg.solve(matrix, self._target_moments[:terms])
+            intercept = state[_TARGET] / (
+                state.item(_MASS) + _INTERCEPT_PRIOR * self._noise_variance
+            )
             if np.abs(np.append(weights, intercept)).max() < LARGEST_INPUT:  # false for NaN
-                variable[self._rows[:used], WEIGHT] = weights
+                variable[self._rows[:terms], WEIGHT] = weights
                 variable[INTERCEPT, WEIGHT] = intercept
                 return
-        state[_MASS] = state[_TARGET] = self._target_moments[:] = self._moments[:] = 0
+
+        state[_MASS] = 0
+        state[_TARGET] = 0
+        self._target_moments[:] = 0
+        self._moments[:] = 0
+
         variable[_FAILURES] += 1
-        if (failures := int(variable[_FAILURES])).bit_count() == 1:
+        failures = int(variable[_FAILURES])
+        if failures.bit_count() == 1:  # log only at powers of two
             logger.warning(
                 "the stacked regression could not be solved (%d times so far); it keeps its last weights "
                 "and is fitted again from the next examples, so nothing needs to be done",
@@ -441,20 +529,24 @@ class _RegressionFit:
         linear = len(self._linear)
         logits = samples[_LOGIT] + self._centered_terms(samples, 0, BUFFERED)[1]
         noise = np.float32(self._noise_variance)
-        use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
-        weakest = np.argsort(use, kind="stable")[:_ADDED]
+        usefulness = self._stumps[:, WEIGHT] ** 2 * (
+            self._moments.diagonal()[linear:] + _STUMP_PRIOR * noise
+        )
+        weakest = np.argsort(usefulness, kind="stable")[:_STUMPS_PER_ROUND]
+
         errors, curvatures, _ = self._loss(samples).derivatives(logits)
         stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
-        for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
-            self._stumps[at] = 0, mean, INPUTS + row, threshold
-            term = linear + at
+        for stump, (row, threshold, mean) in zip(weakest, stumps, strict=False):
+            self._stumps[stump] = 0, mean, INPUTS + row, threshold  # WEIGHT, MEAN, INPUT, THRESHOLD
+            term = linear + stump
             self._target_moments[term] = self._moments[term] = self._moments[:, term] = 0
         self.solve()
 
 
 def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:
     """Yield stumps by gradient boosting, each as its input, its threshold and the share of values above it."""
-    values, n = samples[1 + INPUTS :], samples.shape[1]
+    values = samples[1 + INPUTS :]
+    n = samples.shape[1]
     thresholds = np.sort(values[:, ::_THINNING], axis=1)
     thresholds = thresholds[:, np.arange(1, _BINS) * thresholds.shape[1] // _BINS].copy()
     # The last of an input's bins holds its missing values, which belong to neither side.
@@ -470,17 +562,27 @@ def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[
         return running[:, :-1], running[:, -1:] - running[:, :-1]
 
     is_allowed = np.minimum(*sums_below_and_above(np.ones(n, np.float32))) >= _LEAST_SIDE
-    lower, upper = (mass + _PENALTY for mass in sums_below_and_above(curvatures))
+    mass_below, mass_above = (mass + _PENALTY for mass in sums_below_and_above(curvatures))
     while True:
+        # A split gains G_below^2 / H_below + G_above^2 / H_above - G^2 / H, for sums of errors G and of curvatures H.
         below, above = sums_below_and_above(errors)
-        whole = (below + above) ** 2 / (lower + upper - _PENALTY)
-        gains = np.where(is_allowed, below**2 / lower + above**2 / upper - whole, 0)
-        row, cut = best = divmod(int(gains.argmax()), _BINS - 1)
+        unsplit = (below + above) ** 2 / (mass_below + mass_above - _PENALTY)
+        gains = np.where(is_allowed, below**2 / mass_below + above**2 / mass_above - unsplit, 0)
+        best = divmod(int(gains.argmax()), _BINS - 1)
+        row, cut = best
         if gains[best] <= 0:
             return
+
         is_allowed[best] = False
-        yield row, float(thresholds[best]), float(upper[best] / (lower[best] + upper[best]))
-        steps = np.where(bins[row] > cut, above[best] / upper[best], below[best] / lower[best])
+        yield (
+            row,
+            float(thresholds[best]),
+            float(mass_above[best] / (mass_below[best] + mass_above[best])),
+        )
+
+        steps = np.where(
+            bins[row] > cut, above[best] / mass_above[best], below[best] / mass_below[best]
+        )
         errors -= _SHRINKAGE * curvatures * steps * (bins[row] < _BINS)
 
 

@@ -1,6 +1,7 @@
 """Windowed counters: their merge rule, and a decoder for inspection and export.
 
-See ps.kernels.counters for the row layout.
+A sliding window is estimated from two panes, the current and the previous one, each as long as the window. Times are
+stored as ticks that start at 1, so that 0 means never. See ps.kernels.counters for the row layout.
 """
 
 from __future__ import annotations
@@ -26,8 +27,18 @@ if TYPE_CHECKING:
     from trilith.ps.kernels.counters import CounterLayout
 
 # The same as in ps.kernels.counters; a test compares the two.
-LAST, FIRST, TIMES = 0, 1, 3
-PART_BITS, FRACTION_BITS, COUNT_PARTS, PARTS = 30, 40, 2, 6
+# A row starts with the last time, the first times of the two panes, and the last time of each outcome.
+LAST = 0
+FIRST = 1
+TIMES = 3
+# A summed column has PARTS words of PART_BITS bits, lowest first: COUNT_PARTS for its count, and the rest for its sum.
+PART_BITS = 30
+COUNT_PARTS = 2
+PARTS = 6
+# Sums are fixed-point numbers with this many bits after the point.
+FRACTION_BITS = 40
+# The item that the ID last acted on takes this many words, between a row's times and its cells.
+_MARK_WORDS = 2
 # The largest magnitude that can be added to a sum. Six billion such numbers fit.
 LARGEST_NUMBER = 1e14
 _MEASURES = frozenset({"count", "rate", "age", "since", "mean"})
@@ -64,19 +75,19 @@ class WindowedCounters(MergeRule):
     @classmethod
     def from_stored(cls, stored: str) -> WindowedCounters | None:
         """Parse counter settings saved in a checkpoint. Return None if they are for another update rule."""
-        is_current = stored.startswith(cls.name)
-        found = (
-            json.loads(stored[len(cls.name) :]) if is_current else parse_counter_settings(stored)
-        )
-        if found is None:
+        if stored.startswith(cls.name):
+            settings = json.loads(stored.removeprefix(cls.name))
+        else:
+            settings = parse_counter_settings(stored)
+        if settings is None:
             return None
-        return cls(found["outcomes"], tuple(found["windows_s"]), tuple(found["numbers"]))
+        return cls(settings["outcomes"], tuple(settings["windows_s"]), tuple(settings["numbers"]))
 
     @property
     def width(self) -> int:
         """The number of 32-bit words in a row of counters."""
         cells = 2 * len(self.windows_s) * (self.outcomes + PARTS * len(self.numbers))
-        return TIMES + self.outcomes + 2 + cells + ORDER_WORDS
+        return TIMES + self.outcomes + _MARK_WORDS + cells + ORDER_WORDS
 
     @cached_property
     def layout(self) -> CounterLayout:
@@ -149,10 +160,14 @@ class CounterValues:
                 )
             )
             parts.append(f"{name} {', '.join(phrases)}")
+
         for column, name in enumerate(self.numbers):
             means = zip(self.means[row, :, column].tolist(), self.windows_s, strict=True)
-            known = [f"{mean:.4g} in {format_duration(s)}" for mean, s in means if mean == mean]
+            known = [
+                f"{mean:.4g} in {format_duration(s)}" for mean, s in means if not np.isnan(mean)
+            ]
             parts.append(f"mean {name} {', '.join(known) or 'not known'}")
+
         first = int(self.first_s[row])
         last = int(self.last_s[row, 0])
         parts.append(
@@ -166,19 +181,23 @@ def encode_count_and_sum(numbers: F64) -> U32:
 
     Magnitudes must not exceed LARGEST_NUMBER. Values are rounded to multiples of 2^-40.
     """
-    given = ~np.isnan(numbers)
-    units = np.rint(np.abs(np.where(given, numbers, 0.0)) * 2.0**FRACTION_BITS)
-    half = 2 * PART_BITS
-    upper = np.floor(units * 2.0**-half)
-    low = (units - upper * 2.0**half).astype(np.int64)
+    is_present = ~np.isnan(numbers)
+    units = np.rint(np.abs(np.where(is_present, numbers, 0.0)) * 2.0**FRACTION_BITS)
+
+    # The sum has 120 bits, so it is computed in two halves that each fit into an int64.
+    half_bits = 2 * PART_BITS
+    upper = np.floor(units * 2.0**-half_bits)
+    low = (units - upper * 2.0**half_bits).astype(np.int64)
     high = upper.astype(np.int64)
+
     # Negative numbers are stored in two's complement.
-    below = numbers < 0
-    low = np.where(below, -low, low)
-    high = np.where(below, -high, high)
-    high += low >> half
+    is_negative = numbers < 0
+    low = np.where(is_negative, -low, low)
+    high = np.where(is_negative, -high, high)
+    high += low >> half_bits  # borrow 1 if the low half is negative
+
     parts = (
-        given.astype(np.int64),
+        is_present.astype(np.int64),
         np.zeros_like(low),
         low,
         low >> PART_BITS,
@@ -198,7 +217,9 @@ def total_counts(rule: WindowedCounters, rows: F32) -> I64:
 
 def _window_cells(rule: WindowedCounters, words: U32 | I64) -> I64:
     """Return the counts and sums of each window's two panes, int64[n, windows, cells, 2]."""
-    cells = words[:, TIMES + rule.outcomes + 2 : rule.width - ORDER_WORDS].astype(np.int64)
+    cells = words[:, TIMES + rule.outcomes + _MARK_WORDS : rule.width - ORDER_WORDS].astype(
+        np.int64
+    )
     pairs = rule.outcomes + PARTS * len(rule.numbers)
     return cells.reshape(len(words), len(rule.windows_s), pairs, 2)
 
@@ -212,20 +233,9 @@ def decode_counters(
     numbers = rule.numbers
     words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
     cells = _window_cells(rule, words)
-    last = words[:, LAST, np.newaxis]
-    panes = rule.window_ticks
-    tick = np.maximum(now_s // TICK_S + 1, last)
-    behind = (tick - 1) // panes - (last - 1) // panes
-    left = 1.0 - (tick - 1) % panes / panes
-    # The weight of each of the two panes.
-    shares = np.stack(
-        [
-            np.where(behind == 0, 1.0, np.where(behind == 1, left, 0.0)),
-            np.where(behind == 0, left, 0.0),
-        ],
-        axis=-1,
-    )[:, :, np.newaxis]
+    shares = _pane_shares(words[:, LAST, np.newaxis], rule.window_ticks, now_s)
     counts = (cells[:, :, :n_outcomes] * shares).sum(axis=-1)
+
     # Prefer the first time of the previous pane, if that pane has one.
     first = np.where(words[:, FIRST + 1] > 0, words[:, FIRST + 1], words[:, FIRST])
     times = words[:, TIMES : TIMES + n_outcomes]
@@ -240,16 +250,36 @@ def decode_counters(
     )
 
 
+def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
+    """Return the share of each stored pane that is inside its window, float64[n, windows, 1, 2].
+
+    last_ticks: int64[n, 1], the time of each row's last event, which lies in its newer pane.
+    """
+    tick = np.maximum(now_s // TICK_S + 1, last_ticks)
+    panes_behind = (tick - 1) // window_ticks - (last_ticks - 1) // window_ticks
+    # The window covers all of the current pane, and this share of the one before it.
+    overlap = 1.0 - (tick - 1) % window_ticks / window_ticks
+
+    newer = np.select([panes_behind == 0, panes_behind == 1], [1.0, overlap], default=0.0)
+    older = np.where(panes_behind == 0, overlap, 0.0)
+    return np.stack([newer, older], axis=-1)[:, :, np.newaxis]
+
+
 def _decode_means(cells: I64, shares: F64) -> F64:
     """Compute means from encoded counts and sums, int64[n, windows, PARTS * numbers, 2]."""
     parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
-    sizes = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
-    counts = (parts[..., :COUNT_PARTS, :] * sizes[:COUNT_PARTS]).sum(axis=-2)
+    place_values = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
+    counts = (parts[..., :COUNT_PARTS, :] * place_values[:COUNT_PARTS]).sum(axis=-2)
+
+    # A negative sum is in two's complement, so its value is -1 minus that of its inverted bits.
     sums = parts[..., COUNT_PARTS:, :]
-    most = (1 << PART_BITS) - 1
-    below = sums[..., -1:, :] > most // 2
-    units = (np.where(below, most - sums, sums) * sizes[: PARTS - COUNT_PARTS]).sum(axis=-2)
-    units = np.where(below[..., 0, :], -1.0 - units, units)
+    part_mask = (1 << PART_BITS) - 1
+    is_negative = sums[..., -1:, :] > part_mask // 2
+    units = (
+        np.where(is_negative, part_mask - sums, sums) * place_values[: PARTS - COUNT_PARTS]
+    ).sum(axis=-2)
+    units = np.where(is_negative[..., 0, :], -1.0 - units, units)
+
     total = (units * shares).sum(axis=-1)
     n = (counts * shares).sum(axis=-1)
     return np.where(n > 0, total * 2.0**-FRACTION_BITS / np.where(n > 0, n, 1.0), np.nan)
@@ -257,22 +287,25 @@ def _decode_means(cells: I64, shares: F64) -> F64:
 
 def _outcome_names(features: Features, count: int) -> tuple[str, ...]:
     """Recover the outcome names from input names such as "item click rate 1h rank"."""
-    found = ["views"]
+    names = ["views"]
     for feature in features:
         if feature.kind != "statistic":
             continue
+
+        # A name consists of the key ("a & b", or "a > b" if it is ordered), the outcome and the measure.
         *ids, last = dict(feature.settings).get("ids", "").split(", ")
         is_after = last == "after"
-        of = " > ".join(ids) if is_after else " & ".join([*ids, last])
-        words = feature.name.removeprefix(of).split(" ")
-        measure = next((at for at, word in enumerate(words) if word in _MEASURES), 0)
+        key = " > ".join(ids) if is_after else " & ".join([*ids, last])
+        words = feature.name.removeprefix(key).split(" ")
+        measure = next((position for position, word in enumerate(words) if word in _MEASURES), 0)
         if words[measure] == "mean":
             continue
         outcome = " ".join(words[:measure]).strip()
-        if outcome not in ("", "view", *found):
-            found.append(outcome)
-    labels = (f"label {number}" for number in range(len(found), count))
-    return tuple([*found, *labels][:count])
+        if outcome not in ("", "view", *names):
+            names.append(outcome)
+
+    placeholders = (f"label {number}" for number in range(len(names), count))
+    return tuple([*names, *placeholders][:count])
 
 
 def _format_duration(seconds: int) -> str:

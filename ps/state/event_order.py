@@ -19,17 +19,30 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
 # The kernels in ps.kernels define the same constants; a test compares them.
-TICK_S, SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 2, 22, 17, 2, 3
+TICK_S = 2
+SEQUENCE_BITS = 22
+RANK_BITS = 17
+# A row stores a sort key in this many words, of _WORD_BITS bits each.
+ORDER_WORDS = 2
+# The words of one entry of a sequence, without its sort key.
+ENTRY = 3
+
+_WORD_BITS = 30
+_TICK_US = 1_000_000 * TICK_S
+_TIME_SHIFT = RANK_BITS + SEQUENCE_BITS
+_MAX_RANK = (1 << RANK_BITS) - 1
 
 
 def event_sort_keys(event_ts_us: I64, ranks: I64 | None) -> I64:
     """Return each event's sort key within its time bucket, given optional partition `ranks`."""
-    orders = event_ts_us % (1_000_000 * TICK_S) << RANK_BITS + SEQUENCE_BITS
+    orders = (event_ts_us % _TICK_US) << _TIME_SHIFT
     if ranks is None:
         return orders
-    return orders | np.minimum(ranks, (1 << RANK_BITS) - 1) << SEQUENCE_BITS
+    return orders | (np.minimum(ranks, _MAX_RANK) << SEQUENCE_BITS)
 
 
 def times_of_sort_keys(ticks: I64, low: I64, high: I64) -> I64:
     """Return event times in microseconds, given stored time buckets and the two words of their sort keys."""
-    return (ticks - 1) * (1_000_000 * TICK_S) + ((high << 30 | low) >> RANK_BITS + SEQUENCE_BITS)
+    bucket_starts_us = (ticks - 1) * _TICK_US  # stored time buckets start at 1
+    sort_keys = (high << _WORD_BITS) | low
+    return bucket_starts_us + (sort_keys >> _TIME_SHIFT)

@@ -33,7 +33,14 @@ class LabelCounts(MergeRule):
         from trilith.ps.state.kernels.label_counts import MOST_EXAMPLES, MOST_RARE
 
         rows += updates
-        rate = rows[:, 2] / np.where(rows[:, 1] > 0, rows[:, 1], np.inf)
-        excess = rows[:, 0] * np.maximum(np.minimum(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
+
+        examples = rows[:, 0]
+        total_weight = rows[:, 1]  # of the first label
+        positive_weight = rows[:, 2]
+        rate = positive_weight / np.where(total_weight > 0, total_weight, np.inf)
+        rare_share = np.minimum(rate, 1 - rate)
+
+        # Old examples fade: a row is scaled down to MOST_EXAMPLES examples, and to MOST_RARE of its rarer class.
+        excess = examples * np.maximum(rare_share / MOST_RARE, 1 / MOST_EXAMPLES)
         rows /= np.maximum(excess, 1)[:, None]
         return rows

@@ -22,21 +22,26 @@ _ORDER_PER_ROW = ("@statistics", "@vectors")
 
 def parse_counter_settings(stored: str) -> dict[str, Any] | None:
     """Parse statistics settings from an older release's text format. Return None for any other string."""
-    if (found := _COUNTERS.match(stored)) is None:
+    match = _COUNTERS.match(stored)
+    if match is None:
         return None
-    windows_s = json.loads(f"[{found[2]}]")
-    numbers = json.loads(found[3] or "[]")
-    return {"outcomes": int(found[1]), "windows_s": windows_s, "numbers": numbers}
+    outcomes, windows_s, numbers = match.groups()
+    return {
+        "outcomes": int(outcomes),
+        "windows_s": json.loads(f"[{windows_s}]"),
+        "numbers": json.loads(numbers or "[]"),
+    }
 
 
 def width_with_sort_keys(table: str, width: int) -> int:
     """Return the width that an older release's state table rows have once event sort keys are added."""
-    orders = width // ENTRY if table in _ORDER_PER_ENTRY else int(table in _ORDER_PER_ROW)
-    return width + ORDER_WORDS * orders
+    if table in _ORDER_PER_ENTRY:
+        return width + ORDER_WORDS * (width // ENTRY)
+    return width + ORDER_WORDS if table in _ORDER_PER_ROW else width
 
 
 def width_without_sort_keys(table: str, width: int) -> int:
     """Return a state table's row width without its event sort keys, as older releases stored it."""
     if table in _ORDER_PER_ENTRY:
         return width // (ENTRY + ORDER_WORDS) * ENTRY
-    return width - ORDER_WORDS * (table in _ORDER_PER_ROW)
+    return width - ORDER_WORDS if table in _ORDER_PER_ROW else width

@@ -27,9 +27,13 @@ if TYPE_CHECKING:
 _WIDTHS = {"@names": 16, "@names-2": 64, "@names-3": 320, "@names-4": 2_368}
 _FIRST, *_CONTINUATIONS = _WIDTHS
 # A float32 holds three bytes exactly, as an integer.
-_FLOAT_BYTES, _LAST_BYTE = 3, 1 << 16
-# UTF-8 has neither byte. One ends each name that fills the first table, and the other stands for NUL, which pads rows.
-_END, _NUL = b"\xff", b"\xfe"
+_FLOAT_BYTES = 3
+# A float is at least this large if its third byte is in use.
+_LAST_BYTE = 1 << 16
+# UTF-8 has neither of these two bytes. _END ends each name that fills the first table.
+_END = b"\xff"
+# Rows are padded with zeros, so this byte stands for a NUL within a name.
+_NUL = b"\xfe"
 _RESTORE_NUL = bytes.maketrans(_NUL, b"\0")
 _FIRST_BYTES = _WIDTHS[_FIRST] * _FLOAT_BYTES
 # Longer names are cut off.
@@ -61,26 +65,32 @@ def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U
     texts: list[bytes] = names.tolist()
     if b"\0" in b"".join(texts):
         texts = [text.replace(b"\0", _NUL) for text in texts]
-    found = {_FIRST: (fids, _bytes_to_rows(texts, _WIDTHS[_FIRST]))}
-    places = np.flatnonzero(_rows_to_bytes(found[_FIRST][1][:, -1:])[:, -1])
-    rests = {at: texts[at][_FIRST_BYTES:] + _END for at in places.tolist()}
+    first_rows = _bytes_to_rows(texts, _WIDTHS[_FIRST])
+    encoded = {_FIRST: (fids, first_rows)}
+
+    # A name that fills its first row continues in the next tables.
+    last_bytes = _rows_to_bytes(first_rows[:, -1:])[:, -1]
+    long_names = np.flatnonzero(last_bytes)
+    rests = {index: texts[index][_FIRST_BYTES:] + _END for index in long_names.tolist()}
     for table in _CONTINUATIONS:
         if not rests:
             break
-        found[table] = fids[[*rests]], _bytes_to_rows([*rests.values()], _WIDTHS[table])
+        encoded[table] = fids[[*rests]], _bytes_to_rows([*rests.values()], _WIDTHS[table])
         size = _WIDTHS[table] * _FLOAT_BYTES
-        rests = {at: rest[size:] for at, rest in rests.items() if len(rest) > size}
-    return found
+        rests = {index: rest[size:] for index, rest in rests.items() if len(rest) > size}
+    return encoded
 
 
 def untruncated_name_mask(fids: U64, read: ReadRows) -> Bool:
     """Return a mask of the feature IDs whose original string is stored without truncation."""
     rows = read(_FIRST, fids)
-    whole: Bool = rows[:, 0] != 0
-    if len(long := (rows[:, -1] >= _LAST_BYTE).nonzero()[0]):
-        for _, places, raw in _iter_name_chunks(fids[long], read):
-            whole[long[places]] = (raw == _END[0]).any(axis=1)
-    return whole
+    is_complete: Bool = rows[:, 0] != 0
+    # A name that fills its first row is complete only if its last chunk has the end mark.
+    [long_names] = (rows[:, -1] >= _LAST_BYTE).nonzero()
+    if len(long_names):
+        for _, places, raw in _iter_name_chunks(fids[long_names], read):
+            is_complete[long_names[places]] = (raw == _END[0]).any(axis=1)
+    return is_complete
 
 
 def has_overlong_name(fids: U64, read: ReadRows) -> bool:
@@ -95,24 +105,27 @@ def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     """
     if not len(fids):
         return [], []
+
     # If all names are short, dropping the zero bytes unpacks them at once.
     rows = read(_FIRST, fids).astype("<u4", order="C")
     if not np.count_nonzero(rows[:, -1]):
         rows[:, -1] = _END[0]
         packed = rows.tobytes().translate(_RESTORE_NUL, b"\0").split(_END)[:-1]
         return [text.decode(errors="ignore") for text in packed], [*map(bool, packed)]
+
     texts = [b""] * len(fids)
     for _, places, raw in _iter_name_chunks(fids, read):
-        for at, part in zip(
-            places.tolist(), raw.view(f"S{raw.shape[1]}")[:, 0].tolist(), strict=True
-        ):
-            texts[at] += part
-    whole = [0 < len(text) < _FIRST_BYTES or text.endswith(_END) for text in texts]
+        chunks = raw.view(f"S{raw.shape[1]}")[:, 0].tolist()  # this drops the padding
+        for index, chunk in zip(places.tolist(), chunks, strict=True):
+            texts[index] += chunk
+
+    is_complete = [0 < len(text) < _FIRST_BYTES or text.endswith(_END) for text in texts]
     # Decoding drops the end mark, and a character that is cut in two.
     names = [text.replace(_NUL, b"\0").decode(errors="ignore") for text in texts]
-    return [
-        name + _CUT * bool(name and not ok) for name, ok in zip(names, whole, strict=True)
-    ], whole
+    for index, name in enumerate(names):
+        if name and not is_complete[index]:
+            names[index] = name + _CUT
+    return names, is_complete
 
 
 def read_checkpoint_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -46,8 +46,17 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     if table.spec.on_full == "error":
         rows.free_capacity_for(fids)
     removed = rows.reserve_removals(rows.max_removals(fids.size))
-    given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
-    _ensure_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
+    _ensure_rows(
+        rows.arrays,
+        rows.layout,
+        rows.policies,
+        fids,
+        rows.clock_s,
+        rows.epoch,
+        rows.capacity_rows,
+        removed,
+        *scratch(),
+    )
 
 
 @cache
@@ -62,11 +71,16 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     rows = table.rows
     limit = cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
-    taken = rows.filter_writable(fids)
-    given = as_fids(fids[taken]), as_kernel_input(updates[taken]).reshape(-1), limit, rows.clock_s
+    writable = rows.filter_writable(fids)
+    arguments = (
+        as_fids(fids[writable]),
+        as_kernel_input(updates[writable]).reshape(-1),
+        limit,
+        rows.clock_s,
+    )
     removed = rows.reserve_removals(3 * fids.size)
     add_counts = _load_add_counts()
-    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed, *scratch())
+    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *arguments, removed, *scratch())
 
 
 def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> None:
@@ -75,18 +89,46 @@ def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> Non
     due = ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
     times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
-    for slot, ttl_s in (
-        (policy.slot, policy.ttl_s) for policy in table.spec.slots if policy.ttl_s is not None
-    ):
-        own = np.flatnonzero(fids >> _SLOT_BITS == slot)
-        ages_s = np.maximum(now_s - times_s[own].astype(np.int64), 0)
+
+    for policy in table.spec.slots:
+        ttl_s = policy.ttl_s
+        if ttl_s is None:
+            continue
+        in_slot = np.flatnonzero(fids >> _SLOT_BITS == policy.slot)
+        ages_s = np.maximum(now_s - times_s[in_slot].astype(np.int64), 0)
         ages_s -= ages_s % max(ttl_s // _TTL_STEPS, 1)
-        seen_s[own], due[own] = now_s - ages_s, False
+        seen_s[in_slot] = now_s - ages_s
+
+        # Skip the updates that have already expired, and those whose stored row lasts at least as long.
+        due[in_slot] = False
         for age_s in np.unique(ages_s[ages_s <= ttl_s]).tolist():
-            at = own[ages_s == age_s]
-            due[at] = ~table.rows.contains(fids[at], now_s - age_s + ttl_s)
+            of_age = in_slot[ages_s == age_s]
+            expires_s = now_s - age_s + ttl_s
+            due[of_age] = ~table.rows.contains(fids[of_age], expires_s)
+
     if due.any():
         table.upsert(fids[due], rows[due, :width], rows[due, :0], seen_s[due])
+
+
+def _merge_updates(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s: int) -> None:
+    """Read the rows of these IDs, merge the updates into them, and write them back."""
+    writable = table.rows.filter_writable(fids)
+    fids = fids[writable]
+    if not fids.size:
+        return
+    updates = updates[writable]
+
+    if isinstance(rule, EntryRule):
+        fids, places = np.unique(fids, return_inverse=True)
+        rows = table.pull(fids)
+        rule.add(rows, places, np.array(updates))
+    elif isinstance(rule, Overwrite):
+        rows = updates
+    else:
+        rows = rule.merge(table.pull(fids), updates)
+
+    no_state = np.empty((fids.size, 0), np.float32)
+    table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
 
 
 class StateTables:
@@ -100,6 +142,7 @@ class StateTables:
             if isinstance(table.spec.rule, AttachToEmbedding)
         }
         slots = {policy.slot for table in self._attached.values() for policy in table.spec.slots}
+        # For each embedding table, its slots that have attached state.
         self._embeddings = {
             name: [np.uint64(policy.slot) for policy in table.spec.slots if policy.slot in slots]
             for name, table in sorted(tables.items())
@@ -112,6 +155,7 @@ class StateTables:
         for name in self._embeddings:
             if name in updates:
                 ensure_embeddings(self._tables[name], updates[name].fids, now_s)
+
         keys = {name: self._destinations(name, update.fids) for name, update in updates.items()}
         for name, fids in keys.items():
             if name in self._embeddings:
@@ -121,55 +165,56 @@ class StateTables:
             rule = table.spec.rule
             assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
             if name in self._attached:
-                due = self._has_embedding(fids)
-                _write_new_or_renewed(table, fids[due], rows[due], now_s)
+                has_embedding = self._has_embedding(fids)
+                _write_new_or_renewed(table, fids[has_embedding], rows[has_embedding], now_s)
             elif isinstance(rule, LabelCounts):
                 add_label_counts(table, fids, rows, now_s)
-            elif (fids := fids[taken := table.rows.filter_writable(fids)]).size:
-                rows = rows[taken]
-                if isinstance(rule, EntryRule):
-                    fids, places = np.unique(fids, return_inverse=True)
-                    entries = np.array(rows)
-                    rows = table.pull(fids)
-                    rule.add(rows, places, entries)
-                elif not isinstance(rule, Overwrite):
-                    rows = rule.merge(table.pull(fids), rows)
-                no_state = np.empty((fids.size, 0), np.float32)
-                table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
+            else:
+                _merge_updates(table, rule, fids, rows, now_s)
 
     def _destinations(self, name: str, fids: U64) -> U64:
-        if isinstance(rule := self._tables[name].spec.rule, EntryRule) and len(fids):
+        rule = self._tables[name].spec.rule
+        if isinstance(rule, EntryRule) and len(fids):
             return rule.destinations(fids, lambda table, keys: self._tables[table].pull(keys))
         return fids
 
     def remove_orphans(self) -> None:
         """Remove the per-ID state, such as ID names, of embeddings that were removed since the last call."""
         for name, slots in self._embeddings.items():
-            if slots and (gone := self._tables[name].rows.take_new_removals()).size:
-                gone = np.sort(gone[~self._has_embedding(gone)])  # np.unique() would hold the GIL
+            if not slots:
+                continue
+            removed = self._tables[name].rows.take_new_removals()
+            if removed.size:
+                # np.unique() would hold the GIL.
+                orphans = np.sort(removed[~self._has_embedding(removed)])
                 for table in self._attached.values():
-                    table.remove(gone)
+                    table.remove(orphans)
 
     def without_orphans(self, tables: Mapping[str, TableDelta]) -> dict[str, TableDelta]:
         """Return exported tables without the state of expired embeddings, for computing a model hash.
 
         Empty tables of ID names, except the first, are left out because older checkpoints lack them.
         """
-        found = dict(tables)
-        for at, name in enumerate(self._attached):
-            rows = found.pop(name)
+        kept = dict(tables)
+        for position, name in enumerate(self._attached):
+            rows = kept.pop(name)
             alive = self._has_embedding(rows.fids)
-            columns = ("fids", "last_seen_s", "weights", "state")
-            kept: dict[str, Any] = {column: getattr(rows, column)[alive] for column in columns}
-            if at == 0 or alive.any():
-                found[name] = replace(rows, **kept)
-        return found
+            if position == 0 or alive.any():
+                kept[name] = replace(
+                    rows,
+                    fids=rows.fids[alive],
+                    last_seen_s=rows.last_seen_s[alive],
+                    weights=rows.weights[alive],
+                    state=rows.state[alive],
+                )
+        return kept
 
     def _has_embedding(self, fids: U64) -> Bool:
-        found = np.zeros(fids.size, np.bool_)
-        own_slots = fids >> _SLOT_BITS
+        has_embedding = np.zeros(fids.size, np.bool_)
+        fid_slots = fids >> _SLOT_BITS
         for name, slots in self._embeddings.items():
             for slot in slots:
-                if (own := own_slots == slot).any():
-                    found[own] = self._tables[name].contains(fids[own])
-        return found
+                in_slot = fid_slots == slot
+                if in_slot.any():
+                    has_embedding[in_slot] = self._tables[name].contains(fids[in_slot])
+        return has_embedding
