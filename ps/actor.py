@@ -74,8 +74,10 @@ class ShardActor:
     def __init__(self, spec: ShardActorSpec) -> None:
         ip = _node_ip()
         start_tracing(spec.tracing, spec.instance)
-        clock, access = SystemClock(), spec.access
+        clock = SystemClock()
+        access = spec.access
         self._stopped = threading.Event()
+
         memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
         self.shard_server = ShardServer(
             spec.instance,
@@ -87,22 +89,23 @@ class ShardActor:
             node=f"{socket.gethostname()} ({ip})",
             limits=replace(spec.limits, rows_bytes=row_memory_budget(memory_bytes)),
         )
+
         self._server = ShardDataServer(
             self.shard_server, token=access.token, tls=access.tls, host=spec.listen or ip
         )
         self._server.start()
         self.shard_server.address = self._server.address
+
         # Ray spreads calls over its threads, and glibc keeps freed memory per thread, so each would grow to
         # the size of the largest epoch or save. Two fixed threads avoid that, and epochs do not wait for
         # saves. stop() leaves them running, so that a later call still fails with the shard server's own
         # error.
         self._seal_executor = ThreadPoolExecutor(1, "sealing")
-        self._unattended = (
-            None
-            if spec.seal_every_s is None
-            else UnattendedEpochs(self.shard_server, spec.seal_every_s)
-        )
         self._save_executor = ThreadPoolExecutor(1, "saving")
+
+        self._unattended: UnattendedEpochs | None = None
+        if spec.seal_every_s is not None:
+            self._unattended = UnattendedEpochs(self.shard_server, spec.seal_every_s)
 
     # ActorPort calls these by the names of the shard server's methods.
     hello = _make_forwarding_method(ShardServer.hello)

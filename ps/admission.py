@@ -31,6 +31,8 @@ _FIRST_REMEMBERED_FIDS = 1 << 17
 DEFAULT_REMEMBERED_FIDS = 1 << 20
 # The sketch doubles only after the table has rejected this many occurrences for each ID of the new capacity.
 _REJECTED_PER_FID = 4
+# The entries of the sketch's clock that a FilterDelta carries. The others follow from the settings.
+_SAVED_CLOCK_ENTRIES = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,19 +103,22 @@ class AdmissionFilter:
             raise SpecError(
                 f"window_s is {window_s!r}; set it to at least 2 seconds, or leave it out"
             )
+
         self._half_window_s = None if window_s is None else window_s // 2
         self._slot_policy, self._policies = _policy_arrays(slots)
         thresholds = [p.occurrences for p in slots.values() if isinstance(p, AdmitAfter)]
         self._needs_counts = any(n > 1 for n in thresholds)
         self._can_grow = self._needs_counts and remembered_fids is None
+
         lines = 1
-        most = remembered_fids or DEFAULT_REMEMBERED_FIDS
-        while self._needs_counts and lines * sketch.KEYS_PER_LINE < most:
+        max_fids = remembered_fids or DEFAULT_REMEMBERED_FIDS
+        while self._needs_counts and lines * sketch.KEYS_PER_LINE < max_fids:
             lines *= 2
         # Address space is reserved for the largest size, so that growth moves nothing.
         self._max_lines = lines
         self._cells = _aligned_zeros(lines * sketch.LINE_BYTES)
         self._dirty_lines: U64 = np.zeros(-(-lines // _WORD_BITS), dtype=np.uint64)
+
         self._clock = np.zeros(sketch.CLOCK_WIDTH, dtype=np.int64)
         self._clock[sketch.PERIOD] = 1
         self._set_line_count(
@@ -151,8 +156,9 @@ class AdmissionFilter:
             return
         lines = self._line_count
         limit = self._clock.item(sketch.KEY_LIMIT)
-        is_needed = 2 * self._clock.item(sketch.KEYS) >= limit
-        if is_needed and lines < self._max_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
+        is_half_full = 2 * self._clock.item(sketch.KEYS) >= limit
+        has_rejected_enough = rejected >= _REJECTED_PER_FID * 2 * limit
+        if is_half_full and has_rejected_enough and lines < self._max_lines:
             self._set_line_count(2 * lines)
             # Each ID now hashes either to its old line or to the same line of the new half, so copy the counts there.
             self._cells_by_line[lines:] = self._cells_by_line[:lines]
@@ -164,17 +170,19 @@ class AdmissionFilter:
         clock = self._clock
         if now_s <= clock[sketch.NOW_S]:
             return
-        first = clock[sketch.NOW_S] == 0
+        is_first_time = clock[sketch.NOW_S] == 0
         clock[sketch.NOW_S] = now_s
-        if first:
+        if is_first_time:
             clock[sketch.PERIOD_START_S] = now_s
+
+        # A period lasts half a window, and the sketch keeps the counts of the last two periods.
         if self._half_window_s is None:
             return
-        halves = (now_s - int(clock[sketch.PERIOD_START_S])) // self._half_window_s
-        if halves > 0:
-            clock[sketch.PERIOD] += halves
+        elapsed_periods = (now_s - int(clock[sketch.PERIOD_START_S])) // self._half_window_s
+        if elapsed_periods > 0:
+            clock[sketch.PERIOD] += elapsed_periods
             clock[sketch.KEYS] = 0
-            clock[sketch.PERIOD_START_S] += halves * self._half_window_s
+            clock[sketch.PERIOD_START_S] += elapsed_periods * self._half_window_s
 
     def estimate_count(self, fid: int) -> int | None:
         """Estimate the recent occurrences of a feature ID that has no embedding yet. It may overcount
@@ -201,8 +209,8 @@ class AdmissionFilter:
         if not self._needs_counts:
             return None
         periods = self._line_periods
-        counting = (periods > 0) & (periods >= self._clock[sketch.PERIOD] - 1)
-        return self._export_lines(np.flatnonzero(counting))
+        is_unexpired = (periods > 0) & (periods >= self._clock[sketch.PERIOD] - 1)
+        return self._export_lines(np.flatnonzero(is_unexpired))
 
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
         """Copy another filter's counts and clock into this filter, without marking them as changed.
@@ -224,7 +232,7 @@ class AdmissionFilter:
             self._dirty_lines[:] = 0
             self._set_line_count(delta.total_lines)
         self._cells_by_line[delta.lines] = delta.cells
-        self._clock[list(_SAVED)] = (
+        self._clock[list(_SAVED_CLOCK_ENTRIES)] = (
             delta.period,
             delta.keys,
             delta.period_start_s,
@@ -241,10 +249,12 @@ class AdmissionFilter:
         if not self._needs_counts:
             return
         self._check_size(delta, self._line_count)
+
         clock = self._clock
         period = max(int(clock[sketch.PERIOD]), delta.period)
         in_use = np.flatnonzero(self._line_periods)
         self._line_periods[in_use] += period - clock[sketch.PERIOD]
+
         cell = np.uint16 if clock[sketch.WIDE] else np.uint8
         theirs = _recent_period_counts(delta.cells, delta.period, cell)
         ours = _recent_period_counts(self._cells_by_line[delta.lines], period, cell)
@@ -252,7 +262,8 @@ class AdmissionFilter:
         merged[:, :_HEADER_BYTES].view(np.int64)[:] = period
         merged[:, _HEADER_BYTES:] = np.maximum(theirs, ours).view(np.uint8)
         self._cells_by_line[delta.lines] = merged
-        clock[list(_SAVED)] = (
+
+        clock[list(_SAVED_CLOCK_ENTRIES)] = (
             period,
             max(int(clock[sketch.KEYS]), delta.keys),
             max(int(clock[sketch.PERIOD_START_S]), delta.period_start_s),
@@ -271,21 +282,23 @@ class AdmissionFilter:
 
         Identical parts are marked too if only `other` has expired them. If the configurations differ, all are marked.
         """
-        if (self._line_count, self._clock[sketch.WIDE]) != (
-            other._line_count,
-            other._clock[sketch.WIDE],
-        ):
+        has_same_cell_width = self._clock[sketch.WIDE] == other._clock[sketch.WIDE]
+        if self._line_count != other._line_count or not has_same_cell_width:
             self.mark_all_changed()
             return
+
         # Find the oldest unexpired period of each filter. Period 0 marks a line that was never written.
-        here = max(self._clock[sketch.PERIOD] - 1, 1)
-        theirs = other._clock[sketch.PERIOD] - 1
+        oldest = max(self._clock[sketch.PERIOD] - 1, 1)
+        other_oldest = other._clock[sketch.PERIOD] - 1
         for begin in range(0, self._line_count, _COMPARED_LINES):
             part = slice(begin, min(begin + _COMPARED_LINES, self._line_count))
-            mine = self._cells_by_line[part].view(np.uint64)
-            its = other._cells_by_line[part].view(np.uint64)
-            differ = (mine != its).any(axis=1)
-            differ |= (self._line_periods[part] >= here) & (other._line_periods[part] < theirs)
+            cells = self._cells_by_line[part].view(np.uint64)
+            other_cells = other._cells_by_line[part].view(np.uint64)
+            differ = (cells != other_cells).any(axis=1)
+            differ |= (self._line_periods[part] >= oldest) & (
+                other._line_periods[part] < other_oldest
+            )
+
             octets = np.packbits(differ, bitorder="little")
             # Pad the bits to whole 64-bit words. Only the last chunk can need this.
             octets = np.pad(octets, (0, -octets.size % (_WORD_BITS // 8)))
@@ -312,27 +325,26 @@ class AdmissionFilter:
                 f"{n} lines of an admission filter must be uint8[{n}, {sketch.LINE_BYTES}], not "
                 f"{delta.cells.dtype}{list(delta.cells.shape)}"
             )
-        if n and (
-            int(delta.lines[-1]) >= delta.total_lines
-            or (np.diff(delta.lines.astype(np.int64)) <= 0).any()
-        ):
+
+        is_beyond_end = n > 0 and int(delta.lines[-1]) >= delta.total_lines
+        is_increasing = (np.diff(delta.lines.astype(np.int64)) > 0).all()
+        if is_beyond_end or not is_increasing:
             raise CorruptBlockError(
                 "the line numbers of an admission filter must be increasing and below "
                 f"{delta.total_lines:,}"
             )
+
         periods = delta.cells[:, :_HEADER_BYTES].copy().view(np.int64)
-        if (
-            delta.period < 1
-            or delta.keys < 0
-            or (periods < 0).any()
-            or (periods > delta.period).any()
-        ):
+        has_invalid_period = (periods < 0).any() or (periods > delta.period).any()
+        if delta.period < 1 or delta.keys < 0 or has_invalid_period:
             raise CorruptBlockError(
                 f"an admission filter in period {delta.period} is corrupt: it contains an invalid "
                 "period or count"
             )
+
         if not self._needs_counts:
             return
+        # A growing sketch can adopt any power of two up to its largest size.
         is_possible = delta.total_lines.bit_count() == 1 and delta.total_lines <= self._max_lines
         self._check_size(
             delta, delta.total_lines if self._can_grow and is_possible else self._line_count
@@ -388,9 +400,6 @@ class AdmissionFilter:
         )
 
 
-_SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
-
-
 def enlarge_filter_export(export: FilterDelta, lines: int) -> FilterDelta:
     """Return a filter's exported counts as they would be after its sketch has grown to `lines` cache lines.
 
@@ -410,6 +419,8 @@ def _recent_period_counts(lines: U8, period: int, cell: type[np.uint8 | np.uint1
     """Extract the counts of the current and the previous period from the sketch's cache lines, uint8[n, 64]."""
     periods = lines[:, :_HEADER_BYTES].copy().view(np.int64)[:, 0]
     counted = cast("U8 | U16", lines[:, _HEADER_BYTES:].copy().view(cell))
+
+    # The first half of a line counts the period in which it was written, and the second half the period before.
     half = counted.shape[1] // 2
     one_behind = periods == period - 1
     counted[one_behind, half:] = counted[one_behind, :half]
@@ -432,19 +443,19 @@ def _aligned_zeros(size_bytes: int) -> U8:
 def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
     """Encode each feature slot's admission policy as the two arrays that ps.kernels.admit reads."""
     slot_policy = np.zeros(_SLOTS, dtype=np.uint8)
-    known: dict[tuple[int, float], int] = {(admit.ADMIT_ALL, 0.0): 0}
+    policy_numbers: dict[tuple[int, float], int] = {(admit.ADMIT_ALL, 0.0): 0}
     for slot, policy in slots.items():
         if not 0 <= slot < _SLOTS:
             raise SpecError(f"slot {slot} is out of range; slots are 0 to {_SLOTS - 1:,}")
         key = _encode_policy(policy)
-        number = known.setdefault(key, len(known))
+        number = policy_numbers.setdefault(key, len(policy_numbers))
         if number > _MAX_POLICIES:
             raise SpecError(
                 f"one table has more than {_MAX_POLICIES} different admission policies; use the same "
                 "threshold for several slots"
             )
         slot_policy[slot] = number
-    return slot_policy, np.array(list(known), dtype=np.float64).reshape(-1)
+    return slot_policy, np.array(list(policy_numbers), dtype=np.float64).reshape(-1)
 
 
 def _encode_policy(policy: Admission) -> tuple[int, float]:

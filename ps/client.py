@@ -74,25 +74,26 @@ class _MultiShardPull:
 
     routes: Mapping[str, Route]
     parts: Sequence[tuple[int, PendingCall[PulledWeights]]]
-    joined: Callable[[dict[str, F32]], dict[str, F32]]
+    join_slices: Callable[[dict[str, F32]], dict[str, F32]]
 
     def result(self) -> PulledWeights:
         rows: dict[str, F32] = {}
         dense: dict[str, F32] = {}
         collected = collect_results([part for _, part in self.parts])
         for (number, _), pulled in zip(self.parts, collected, strict=True):
-            for table, found in pulled.rows.items():
+            for table, shard_rows in pulled.rows.items():
                 route = self.routes[table]
                 if table not in rows:
-                    rows[table] = np.empty((len(route.fids), found.shape[1]), dtype=np.float32)
-                whole = f"V{found.itemsize * found.shape[1]}"  # a row copies faster as one element
-                rows[table].view(whole).put(
-                    route.order[route.shard_slice(number)], found.view(whole)
+                    rows[table] = np.empty((len(route.fids), shard_rows.shape[1]), dtype=np.float32)
+                row_dtype = f"V{shard_rows.itemsize * shard_rows.shape[1]}"  # a row copies faster as one element
+                rows[table].view(row_dtype).put(
+                    route.order[route.shard_slice(number)], shard_rows.view(row_dtype)
                 )
             dense |= pulled.dense
+
         versions = tuple(version for pulled in collected for version in pulled.versions)
         return PulledWeights(
-            {table: rows[table] for table in self.routes}, self.joined(dense), versions
+            {table: rows[table] for table in self.routes}, self.join_slices(dense), versions
         )
 
 
@@ -146,6 +147,7 @@ class RoutingClient(ShardHandle):
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
+
         routes = {table: self._route_fids(wanted) for table, wanted in fids.items()}
         parts = []
         for number, shard in enumerate(self.shards):
@@ -157,6 +159,7 @@ class RoutingClient(ShardHandle):
             }
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
+
         join = join_weights if dense == "small" else self._join_dense_slices
         return _MultiShardPull(routes, parts, join)
 
@@ -188,19 +191,28 @@ class RoutingClient(ShardHandle):
         for table, gradients in push.rows.items():
             _check_rows(table, gradients)
         check_push(push.rows, push.dense)
-        return zip(self.shards, self.split(push), strict=True)
+        return zip(self.shards, self._split_push(push), strict=True)
 
-    def split(self, push: Push) -> list[Push]:
+    def _split_push(self, push: Push) -> list[Push]:
         """Return each shard's part of a push."""
         rows = self._split_rows(push.rows)
         dense = self._split_dense(push.dense)
         state = self._split_state(push.state)
-        of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
-        origins = [_origin_for_shard(push.origin, at) for at in range(len(self.shards))]
+
         # dataclasses.replace() is several times slower, and this runs thousands of times per second.
         return [
-            Push(*of_batch, rows[at], dense[at], origin, state[at], push.examples)
-            for at, origin in enumerate(origins)
+            Push(
+                push.spans,
+                push.event_ts_us,
+                push.ingest_us,
+                push.generation,
+                rows[shard],
+                dense[shard],
+                _origin_for_shard(push.origin, shard),
+                state[shard],
+                push.examples,
+            )
+            for shard in range(len(self.shards))
         ]
 
     @contextmanager
@@ -239,29 +251,30 @@ class RoutingClient(ShardHandle):
         partitions = sorted({partition for positions in reached for partition in positions})
         return tuple({name: positions.get(name, 0) for name in partitions} for positions in reached)
 
-    def _join_dense_slices(self, held: dict[str, F32]) -> dict[str, F32]:
-        if self._sliced is None and held:
+    def _join_dense_slices(self, pulled: dict[str, F32]) -> dict[str, F32]:
+        if self._sliced is None and pulled:
             self._sliced = frozenset(
-                piece.name for piece in map(parse_slice_key, held) if piece is not None
+                piece.name for piece in map(parse_slice_key, pulled) if piece is not None
             )
-        return join_weights(held, self._joined_memory) if self._sliced else held
+        return join_weights(pulled, self._joined_memory) if self._sliced else pulled
 
     def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
         """Return each shard's dense gradients. If a variable is split across shards, each gets a view of its slice."""
         if self._sliced is None and any(
             is_large_enough_to_slice(grad.size) for grad in grads.values()
         ):
-            self.pull_dense()
+            self.pull_dense()  # the response shows which variables are sliced
+
         split: list[dict[str, F32]] = [{} for _ in self.shards]
         for name, grad in grads.items():
             if name in (BATCH_SHARE, STEP_SCALES):
-                for own in split:
-                    own[name] = grad
+                for shard_grads in split:
+                    shard_grads[name] = grad
             elif self._sliced and name in self._sliced:
                 flat = grad.reshape(-1)
-                for number, own in enumerate(split):
+                for number, shard_grads in enumerate(split):
                     piece = Slice(name, grad.shape, number, len(split))
-                    own[piece.key] = flat[piece.flat_range]
+                    shard_grads[piece.key] = flat[piece.flat_range]
             else:
                 split[self._dense_owner_shard(name)][name] = grad
         return split
@@ -286,11 +299,14 @@ class RoutingClient(ShardHandle):
             counts = gradients.counts[route.order]
             projections = gradients.projections
             projections = None if projections is None else projections[route.order]
+
             for number, part in enumerate(split):
                 if route.has_shard(number):
-                    at = route.shard_slice(number)
-                    own = None if projections is None else projections[at]
-                    part[table] = RowGradients(route.fids[at], grads[at], counts[at], own)
+                    owned = route.shard_slice(number)
+                    shard_projections = None if projections is None else projections[owned]
+                    part[table] = RowGradients(
+                        route.fids[owned], grads[owned], counts[owned], shard_projections
+                    )
         return split
 
     def _split_state(self, state: Mapping[str, StateUpdate]) -> list[dict[str, StateUpdate]]:
@@ -309,20 +325,22 @@ class RoutingClient(ShardHandle):
 
 def _origin_for_shard(origin: Origin | None, shard: int) -> Origin | None:
     """Narrow `origin`, the weight versions that gradients were computed from, to a single shard."""
-    return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
+    if origin is None:
+        return None
+    return Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
 def collect_results(parts: Sequence[PendingCall[T]]) -> list[T]:
     """Wait for all shard requests, then return their results in order or raise the first error."""
     results = []
-    first: PsError | None = None
+    first_error: PsError | None = None
     for part in parts:
         try:
             results.append(part.result())
         except PsError as error:
-            first = first or error
-    if first is not None:
-        raise first
+            first_error = first_error or error
+    if first_error is not None:
+        raise first_error
     return results
 
 

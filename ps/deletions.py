@@ -28,21 +28,35 @@ class Deletions:
     @property
     def pending(self) -> dict[str, U64]:
         """The IDs that may still have rows in the newest checkpoint."""
-        return {name: self.ids[name][at == 0] for name, at in self.purged_at.items() if 0 in at}
+        return {
+            column: self.ids[column][epochs == 0]
+            for column, epochs in self.purged_at.items()
+            if 0 in epochs
+        }
 
     def with_ids(self, added: Mapping[str, U64], purged_at: int = 0) -> Deletions:
         """Return a copy that lists these IDs. Those without an epoch get `purged_at`."""
         ids = dict(self.ids)
         epochs = dict(self.purged_at)
-        for name, new in added.items():
-            ids[name], first = np.unique(np.append(ids.get(name, new[:0]), new), return_index=True)
-            at = epochs[name] = np.append(epochs.get(name, new[:0]), np.zeros_like(new))[first]
-            at[(at == 0) & np.isin(ids[name], new)] = purged_at
+        for column, new_ids in added.items():
+            empty = new_ids[:0]
+            all_ids = np.append(ids.get(column, empty), new_ids)
+            all_epochs = np.append(epochs.get(column, empty), np.zeros_like(new_ids))
+
+            # An ID that is listed already comes first, so it keeps its epoch.
+            ids[column], first_indexes = np.unique(all_ids, return_index=True)
+            epochs[column] = all_epochs[first_indexes]
+
+            needs_epoch = (epochs[column] == 0) & np.isin(ids[column], new_ids)
+            epochs[column][needs_epoch] = purged_at
         return Deletions(ids, epochs, self.version)
 
     def as_of(self, epoch: int) -> Deletions:
         """Return a copy in which the IDs that the checkpoint `epoch` may hold are pending."""
-        epochs = {name: at * (at <= epoch) for name, at in self.purged_at.items()}
+        epochs = {
+            column: np.where(purged_at <= epoch, purged_at, np.uint64(0))
+            for column, purged_at in self.purged_at.items()
+        }
         return replace(self, purged_at=epochs)
 
 

@@ -96,7 +96,8 @@ class AttachToEmbedding(Overwrite):
 class AppendLatest(MergeRule):
     """A merge rule that keeps the most recent entries of a sequence. See ps.kernels.sequences for the layout."""
 
-    name, stored_as = "append latest", LATEST
+    name = "append latest"
+    stored_as = LATEST
 
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.kernels.sequences import merge_sequences
@@ -109,15 +110,17 @@ class AppendLatest(MergeRule):
 class KeepLatest(MergeRule):
     """A merge rule that keeps the row with the later event time, or the update on a tie."""
 
-    name, stored_as = "keep latest", LATEST
+    name = "keep latest"
+    stored_as = LATEST
 
     def merge(self, rows: F32, updates: F32) -> F32:
         is_later = np.ones(len(rows), np.bool_)
+        # A row starts with its time bucket, and ends with the low and high word of its sort key (ps.state.event_order).
         # Compare from the least significant word to the most significant.
         for word in (-2, -1, 0):
-            own = rows[:, word].view(np.uint32)
-            other = updates[:, word].view(np.uint32)
-            is_later = np.where(own == other, is_later, other > own)
+            stored = rows[:, word].view(np.uint32)
+            pushed = updates[:, word].view(np.uint32)
+            is_later = np.where(stored == pushed, is_later, pushed > stored)
         return np.where(is_later[:, None], updates, rows)
 
 

@@ -209,8 +209,17 @@ class ExamplePush:
 
     def to_push(self, rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> Push:
         """Return a push of these updates for the same batch."""
-        head = self.spans, self.event_ts_us, self.ingest_us, self.generation
-        return Push(*head, rows, dense, self.origin, self.state, self.examples)
+        return Push(
+            self.spans,
+            self.event_ts_us,
+            self.ingest_us,
+            self.generation,
+            rows,
+            dense,
+            self.origin,
+            self.state,
+            self.examples,
+        )
 
 
 @dataclass(slots=True)

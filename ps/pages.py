@@ -44,7 +44,7 @@ def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
 
     The mapping is freed with the array. Raises SpecError if the address space is unavailable.
     """
-    rounded = -(-max(size_bytes, 1) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+    rounded = _round_up_to_huge_pages(max(size_bytes, 1))
     try:
         # Map one extra huge page, so that the array can be aligned to one.
         mapping = map_anonymous_memory(rounded + HUGE_PAGE_BYTES)
@@ -54,6 +54,7 @@ def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
         ) from error
     if huge_pages:
         prefer_huge_pages(mapping)
+
     whole = np.frombuffer(mapping, dtype=np.uint8)
     start = -whole.ctypes.data % HUGE_PAGE_BYTES
     return whole[start : start + rounded]
@@ -67,13 +68,17 @@ def populate_pages(memory: npt.NDArray[Any], size_bytes: int) -> None:
     begin = memory.ctypes.data
     end = memory.ctypes.data + min(size_bytes, memory.nbytes)
     # Commit one huge page at a time, because each call blocks mmap and munmap in all threads.
-    for at in range(begin, end, HUGE_PAGE_BYTES):
-        if not commit_pages(at, min(HUGE_PAGE_BYTES, end - at)):
+    for address in range(begin, end, HUGE_PAGE_BYTES):
+        if not commit_pages(address, min(HUGE_PAGE_BYTES, end - address)):
             return
 
 
 def release_pages(memory: U8, kept_bytes: int) -> None:
     """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
-    at = -(-kept_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
-    if at < memory.size:
-        discard_pages(memory.ctypes.data + at, memory.size - at)
+    offset = _round_up_to_huge_pages(kept_bytes)
+    if offset < memory.size:
+        discard_pages(memory.ctypes.data + offset, memory.size - offset)
+
+
+def _round_up_to_huge_pages(size_bytes: int) -> int:
+    return -(-size_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES

@@ -25,9 +25,11 @@ if TYPE_CHECKING:
 
 # Below this size, the normal allocator is just as good.
 LEAST_BYTES = 1 << 20
-# The memory to prepare, and the most that a loan may keep, as multiples of an epoch's size. The block log
-# counts only its blocks' bytes, so without this limit a few large epochs would inflate its real memory use.
-_HEADROOM, _MOST_SURPLUS = 1.4, 1.75
+# The memory to prepare, as a multiple of a recent epoch's size.
+_HEADROOM = 1.4
+# The memory that a lent buffer may keep, as a multiple of the requested size. The block log counts only its blocks'
+# bytes, so without this limit a few large epochs would inflate its real memory use.
+_MOST_SURPLUS = 1.75
 # Rows keep changing while their buffer is prepared, so prepare this multiple of the size known so far.
 _GROWTH = 1.25
 # Reserve this multiple of the size, so that a piece can grow in place, unless address space is limited.
@@ -44,7 +46,8 @@ class RecycledMemory:
 
     def __init__(self) -> None:
         self._spare: deque[U8] = deque(maxlen=_SPARE_PIECES)
-        self._last_bytes = 0, 0
+        # The sizes of the last two allocations, oldest first.
+        self._last_bytes = (0, 0)
 
     def allocate(self, size_bytes: int) -> U8:
         """Return an uninitialized uint8[size_bytes] array, which goes back to the pool when freed."""
@@ -53,6 +56,7 @@ class RecycledMemory:
             self._spare.clear()
         if size_bytes < LEAST_BYTES:
             return np.empty(size_bytes, dtype=np.uint8)
+
         piece = self._acquire_buffer(size_bytes)
         release_pages(piece, int(size_bytes * _MOST_SURPLUS))
         # Create a new base array per loan, so that views reference it rather than the pooled piece.

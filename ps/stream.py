@@ -36,7 +36,10 @@ class Span:
 # A partition identified by its content has a fingerprint after its name. A part of a sorted file also has a
 # record range, which titles omit for the first part. A shuffled part has its order before the range.
 _FINGERPRINT = re.compile(
-    r"@[0-9a-f]{12}(\+[0-9]+)?(~shuffled[-0-9a-f]+)?(~0-[0-9]*)?(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)"
+    r"@[0-9a-f]{12}(\+[0-9]+)?"  # the fingerprint
+    r"(~shuffled[-0-9a-f]+)?"  # the order
+    r"(~0-[0-9]*)?"  # the record range of the first part
+    r"(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)"  # a later range and a number stay in the display name
 )
 
 # If a job trains on history before a live stream, each partition belongs to one of the two stages.
@@ -55,13 +58,21 @@ def display_names(partitions: Iterable[str]) -> dict[str, str]:
     An event log's further partitions are named after their subfolders, so "1" is shown as "examples/1".
     """
     titles = {name: display_name(name) for name in partitions}
-    parts = {name: title.rpartition("/") for name, title in titles.items() if has_fingerprint(name)}
-    first = {stage: titles[name] for name, (stage, _, own) in parts.items() if not own.isdecimal()}
-    return titles | {
-        name: f"{first[stage]}/{own}"
-        for name, (stage, _, own) in parts.items()
-        if own.isdecimal() and stage in first
-    }
+
+    # A title such as "live/1" has the prefix "live". The log's title is the unnumbered one with the same prefix.
+    log_titles: dict[str, str] = {}
+    numbered_partitions = []
+    for name in filter(has_fingerprint, titles):
+        prefix, _, last_part = titles[name].rpartition("/")
+        if last_part.isdecimal():
+            numbered_partitions.append((name, prefix, last_part))
+        else:
+            log_titles[prefix] = titles[name]
+
+    for name, prefix, number in numbered_partitions:
+        if prefix in log_titles:
+            titles[name] = f"{log_titles[prefix]}/{number}"
+    return titles
 
 
 def has_fingerprint(partition: str) -> bool:
@@ -76,12 +87,11 @@ def stage_partition_name(stage: Stage, until_us: int, partition: str) -> str:
 
 def parse_stage_partition(partition: str) -> tuple[Stage, int, str] | None:
     """Split a partition name into ("history" or "live", end time of history, plain name), or return None."""
-    found = _STAGED.match(partition)
-    return (
-        None
-        if found is None
-        else (cast("Stage", found[1]), int(found[2]), partition[found.end() :])
-    )
+    prefix = _STAGED.match(partition)
+    if prefix is None:
+        return None
+    stage, until_us = prefix.groups()
+    return cast("Stage", stage), int(until_us), partition[prefix.end() :]
 
 
 def current_stream_stage(positions: Mapping[str, int]) -> Stage | None:
@@ -97,9 +107,9 @@ Spans = tuple[Span, ...]
 
 def min_positions(positions: Iterable[Mapping[str, int]]) -> Positions:
     """Return each stream partition's lowest offset in several offset maps. A missing one counts as 0."""
-    known = list(positions)
-    names = sorted({partition for positions in known for partition in positions})
-    return {name: min(positions.get(name, 0) for positions in known) for name in names}
+    offset_maps = list(positions)
+    names = sorted({partition for offsets in offset_maps for partition in offsets})
+    return {name: min(offsets.get(name, 0) for offsets in offset_maps) for name in names}
 
 
 def max_positions(states: Iterable[Mapping[str, int]]) -> Positions:

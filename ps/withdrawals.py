@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, Bool
 
+# A withdrawal's key has the item's identity in its low bits, and the Cause above them.
 _IDENTITY_BITS = 48
+_IDENTITY_MASK = (1 << _IDENTITY_BITS) - 1
 # Each change saves and sends the whole list, so it keeps only this many ended withdrawals of each cause.
 _MAX_ENDED = 100_000
 
@@ -74,11 +76,12 @@ class Withdrawals:
     def items(self) -> I64:
         """The sorted identities of the items that are withdrawn whatever their attributes are."""
         keys = self.keys[self.is_withdrawn & (self.keys >> _IDENTITY_BITS != Cause.UNAVAILABLE)]
-        return np.sort(keys & (1 << _IDENTITY_BITS) - 1)
+        return np.sort(keys & _IDENTITY_MASK)
 
     def restocked_items(self) -> I64:
+        """Return the identities of the items that have become available again."""
         keys: I64 = self.ended[self.ended >> _IDENTITY_BITS == Cause.UNAVAILABLE]
-        return keys & (1 << _IDENTITY_BITS) - 1
+        return keys & _IDENTITY_MASK
 
     def contains(self, items: I64) -> Bool:
         """Return a mask of the given identities that are among `items`."""
@@ -88,8 +91,11 @@ class Withdrawals:
         """Return whether each key is withdrawn, and the time of its last change, or -1."""
         if not len(self.keys):
             return np.zeros(len(keys), np.bool_), np.full(len(keys), -1)
-        at = _find(self.keys, keys)
-        return (at >= 0) & self.is_withdrawn[at], np.where(at >= 0, self.times_us[at], -1)
+        indexes = _find(self.keys, keys)
+        is_listed = indexes >= 0
+        return is_listed & self.is_withdrawn[indexes], np.where(
+            is_listed, self.times_us[indexes], -1
+        )
 
     def apply(self, changes: Iterable[WithdrawalChange]) -> Withdrawals:
         """Return the next version with these changes, or this object if they have no effect."""
@@ -98,24 +104,36 @@ class Withdrawals:
 
     def _with_change(self, change: WithdrawalChange) -> Withdrawals:
         were_withdrawn, since_us = self.look_up(change.keys)
-        given_us = since_us + 1 if change.times_us is None else change.times_us
-        keys, states, times_us = np.broadcast_arrays(change.keys, change.is_withdrawn, given_us)
-        wins = (states != were_withdrawn) & (since_us >= 0) & (times_us >= since_us)
+        changed_us = since_us + 1 if change.times_us is None else change.times_us
+        keys, is_active, times_us = np.broadcast_arrays(
+            change.keys, change.is_withdrawn, changed_us
+        )
+
+        # A change wins if it is later than the listed entry. It also wins a tie if it reverses that entry.
+        is_reversal = (is_active != were_withdrawn) & (since_us >= 0)
+        wins = is_reversal & (times_us >= since_us)
         if not change.only_reverses:
             wins |= times_us > since_us
+
         order = np.lexsort((times_us, keys))
-        new = order[(np.diff(keys[order], append=-1) != 0) & wins[order]]
-        if not len(new):
+        is_latest_of_key = np.diff(keys[order], append=-1) != 0
+        winners = order[is_latest_of_key & wins[order]]
+        if not len(winners):
             return self
+
         # A key's first occurrence counts, which is the new one.
-        keys, first = np.unique(np.append(keys[new], self.keys), return_index=True)
-        states = np.append(states[new], self.is_withdrawn)[first]
-        times_us = np.append(times_us[new], self.times_us)[first]
-        is_kept = states.copy()
+        keys, first = np.unique(np.append(keys[winners], self.keys), return_index=True)
+        is_active = np.append(is_active[winners], self.is_withdrawn)[first]
+        times_us = np.append(times_us[winners], self.times_us)[first]
+
+        # Keep all active withdrawals, and the most recently ended ones of each cause.
+        is_kept = is_active.copy()
         for cause in Cause:
-            ended = np.flatnonzero(~states & (keys >> _IDENTITY_BITS == cause))
+            ended = np.flatnonzero(~is_active & (keys >> _IDENTITY_BITS == cause))
             is_kept[ended[np.argsort(times_us[ended])[-_MAX_ENDED:]]] = True
-        return Withdrawals(keys[is_kept], times_us[is_kept], self.version, keys[is_kept & ~states])
+        return Withdrawals(
+            keys[is_kept], times_us[is_kept], self.version, keys[is_kept & ~is_active]
+        )
 
 
 class ServedWithdrawals:

@@ -22,7 +22,7 @@ _DELAYS = RetryDelays(first_s=0.02, max_s=0.5)
 # A new leader is normally known within this many tries, about ten seconds.
 _MOVED_TRIES = 25
 # The pause after an empty response, so that a source that does not wait causes no busy loop.
-_BREATH_S = 0.01
+_EMPTY_PAUSE_S = 0.01
 
 
 class BlockPrefetcher:
@@ -46,6 +46,7 @@ class BlockPrefetcher:
         self._read = read
         self._on_news = on_news
         self._wait_s = wait_s
+
         self._changed = threading.Condition()
         self._stopped = False
         self._begin: Cursor | None = None  # the cursor that the fetched blocks follow
@@ -54,6 +55,7 @@ class BlockPrefetcher:
         self._fetch_error: PsError | None = None
         # The current error in fetching model updates, or None if fetching works.
         self.fault: str | None = None
+
         self._thread = threading.Thread(target=self._run_loop, name=f"watch-{shard}", daemon=True)
 
     def start(self, after: Cursor | None) -> None:
@@ -108,43 +110,45 @@ class BlockPrefetcher:
                 after = self._end
             if self._stopped or after is None:
                 return
+
             try:
                 blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
                 failures = 0
                 self.fault = None
-                news = self._store_blocks(after, [], error)
+                should_notify = self._store_blocks(after, [], error)
             except NotLeadingError as error:
                 failures += 1
-                news = False
+                should_notify = False
                 if failures > _MOVED_TRIES:
                     self._record_fault(error, failures)
                 self._on_moved()
                 self._sleep_unless_stopped(_DELAYS.delay_after(failures))
-            except Exception as error:  # noqa: BLE001  # a watch outlives whatever its source does
+            except Exception as error:  # noqa: BLE001  # the thread must survive any error of its source
                 failures += 1
-                news = False
+                should_notify = False
                 self._record_fault(error, failures)
                 self._sleep_unless_stopped(_DELAYS.delay_after(failures))
             else:
                 failures = 0
                 self.fault = None
-                news = self._store_blocks(after, blocks, no_way_on=None)
+                should_notify = self._store_blocks(after, blocks, gap_error=None)
                 if not blocks:
-                    self._sleep_unless_stopped(_BREATH_S)
-            if news:
+                    self._sleep_unless_stopped(_EMPTY_PAUSE_S)
+
+            if should_notify:
                 self._on_news()
 
-    def _store_blocks(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
+    def _store_blocks(self, after: Cursor, blocks: list[Block], gap_error: PsError | None) -> bool:
         """Keep fetched updates if the reader still needs them. Return whether to notify the reader."""
         with self._changed:
             if self._stopped or after != self._end:
                 return False
             self._fetched = blocks
-            self._fetch_error = no_way_on
+            self._fetch_error = gap_error
             if blocks:
                 self._end = blocks[-1].cursor
-            return bool(blocks) or no_way_on is not None
+            return bool(blocks) or gap_error is not None
 
     def _record_fault(self, error: Exception, failures: int) -> None:
         if self._stopped:

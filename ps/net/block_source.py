@@ -77,25 +77,27 @@ class FallbackSource:
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
         """Return the model updates after version `after`, from the shard's leader or a checkpoint."""
-        error: PsError | None = None
+        leader_error: PsError | None = None
         if self.leader is not None:
             try:
                 blocks = self.leader.read(after, wait_s, self._selection)
             except PsError as failure:
-                error = failure
+                leader_error = failure
             else:
                 self.counts.blocks_from_leader += len(blocks)
                 return blocks
+
         stored = self._read_from_store(after)
         if stored:
             self.counts.blocks_from_store += len(stored)
             return stored
-        if error is None:
+
+        if leader_error is None:
             self._closed.wait(wait_s)
             return []
-        if isinstance(error, BlockGapError | ForeignBlockError):
+        if isinstance(leader_error, BlockGapError | ForeignBlockError):
             self._lost_cursor = after
-        raise error
+        raise leader_error
 
     def base(self, *, beyond: Cursor | None = None) -> Iterator[Block]:
         """Yield a full snapshot in pieces, from the checkpoint store if possible, else from the leader.

@@ -45,17 +45,22 @@ class Channel:
         self._memory = RecycledMemory()
         self._sent: dict[wire.Description, int] = {}
         self._received: dict[int, wire.MessageLayout] = {}
+
+        is_server = host is None
         try:
             connected.settimeout(CONNECT_MS / 1_000)
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if hasattr(socket, "TCP_KEEPIDLE"):  # macOS lacks it
                 connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+
             if tls is not None:
-                self._socket = ssl_context(tls, is_server=host is None).wrap_socket(
-                    connected, host is None, server_hostname=host and (tls.server_name or host)
+                context = ssl_context(tls, is_server=is_server)
+                server_name = (tls.server_name or host) if host else host
+                self._socket = context.wrap_socket(
+                    connected, is_server, server_hostname=server_name
                 )
-            self._authenticate(token, is_server=host is None)
+            self._authenticate(token, is_server=is_server)
             self._socket.settimeout(None)
         except BaseException:
             self.close()
@@ -90,11 +95,13 @@ class Channel:
     def read(self, buffer: memoryview) -> memoryview:
         """Fill a buffer, and return it."""
         rest = buffer
-        while (count := self._socket.recv_into(rest, len(rest), self._flags)) < len(rest):
+        while True:
+            count = self._socket.recv_into(rest, len(rest), self._flags)
+            if count == len(rest):
+                return buffer
             if not count:
                 raise ConnectionError("the other end closed the connection")
             rest = rest[count:]
-        return buffer
 
     def interrupt(self) -> None:
         """Fail the current call and all later calls."""

@@ -50,11 +50,13 @@ class ShardDataServer(StartStopContext):
                 "the data service's token must be non-empty printable ASCII, because it is sent in a "
                 "header"
             )
+
         raise_open_file_limit()  # each worker has its own connections
         self._tls = tls
         self._host = host
         self._requested_port = port
         self._port: int | None = None
+
         self._threads = ThreadPoolExecutor(_MOST_THREADS, thread_name_prefix="data")
         self._server = grpc.server(
             self._threads,
@@ -93,6 +95,7 @@ class ShardDataServer(StartStopContext):
                 f"the data service's address {explain_bind_failure(self._host, self._requested_port, error)}; "
                 "use another port, or 0 for any free port"
             ) from error
+
         self._streams = StreamPort(self._host, SystemClock())
         self._server.add_generic_rpc_handlers((self._service(self._streams).handlers(),))
         self._server.start()

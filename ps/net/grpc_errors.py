@@ -36,6 +36,7 @@ KINDS: Mapping[str, type[PsError]] = {
     if isinstance(kind, type) and issubclass(kind, PsError)
 }
 
+# gRPC limits a response's metadata to 8 KiB by default.
 _LONGEST_FACTS = 4_000
 
 
@@ -53,26 +54,27 @@ def error_metadata(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
 
 def serialize_error(error: PsError) -> tuple[str, bytes]:
     """Return an error's class name, and its message and attributes as a JSON object."""
+    # Use the nearest class that the client can rebuild.
     kind = next(kind for kind in type(error).__mro__ if KINDS.get(kind.__name__) is kind)
-    return kind.__name__, json.dumps(
-        {"message": str(error), "facts": vars(error)}, default=str
-    ).encode()
+    facts = json.dumps({"message": str(error), "facts": vars(error)}, default=str)
+    return kind.__name__, facts.encode()
 
 
 def deserialize_error(kind: str, message: str, facts: bytes | None) -> PsError:
     """Rebuild a server's exception. If its attributes are missing, use its nearest plain base class."""
-    found = KINDS.get(kind, PsError)
+    error_class = KINDS.get(kind, PsError)
     if facts is not None:
         try:
             sent = json.loads(facts)
             # Bypass __init__, because the server has already formatted the message.
-            error = found.__new__(found, str(sent["message"]))
+            error = error_class.__new__(error_class, str(sent["message"]))
             vars(error).update(sent["facts"])
         except (LookupError, TypeError, ValueError):
             pass  # sent by another version; the message is still usable
         else:
             return error
-    nearest: type[PsError] = next(base for base in found.__mro__ if _takes_only_message(base))
+
+    nearest: type[PsError] = next(base for base in error_class.__mro__ if _takes_only_message(base))
     return nearest(message)
 
 

@@ -44,6 +44,10 @@ _MOST_TICK = 1 << 62
 # A report has one tick for each power of two of its examples.
 _MAX_TICKS = 32
 _LONGEST_TURN_WAIT_MS = 1_000
+# Array messages have a fixed count of numbers, so these values stand for absent ones.
+_NO_VERSION = (-1,)
+_NO_ORIGIN = (0, 0, 0.0)
+_NO_TURN = Turn(after=0, token=0, wait_ms=0)
 
 
 class TargetShard(NamedTuple):
@@ -98,7 +102,9 @@ def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], D
 
 def encode_pull_response(pulled: PulledWeights) -> Packed:
     """Encode the weights that one shard returns to a worker. Raises ShapeError."""
-    return pack_message(MessageKind.PULLED, pulled.versions or (-1,), (pulled.rows, pulled.dense))
+    return pack_message(
+        MessageKind.PULLED, pulled.versions or _NO_VERSION, (pulled.rows, pulled.dense)
+    )
 
 
 def decode_pull_response(message: ArrayMessage) -> PulledWeights:
@@ -122,12 +128,15 @@ def encode_push_request(push: Push) -> Packed:
                 f"{list(part.grads.shape)} and counts {list(part.counts.shape)} do not match; pass "
                 "uint64[n], float32[n, width] and uint32[n]"
             )
-        fids[table], grads[table], counts[table] = part.fids, part.grads, part.counts
+        fids[table] = part.fids
+        grads[table] = part.grads
+        counts[table] = part.counts
         if part.projections is not None:
             projections[table] = part.projections
     for table, update in push.state.items():
         update.check(table)
         state_fids[table], state[table] = update
+
     origin = push.origin
     ingest_us = push.ingest_us
     numbers: list[float] = [
@@ -136,10 +145,11 @@ def encode_push_request(push: Push) -> Packed:
         ingest_us or 0,
         push.generation,
     ]
-    numbers += (origin.versions[0], origin.fields, origin.weight) if origin else (0, 0, 0.0)
-    numbers += push.examples, *(push.turn or (0, 0, 0))
+    numbers += (origin.versions[0], origin.fields, origin.weight) if origin else _NO_ORIGIN
+    numbers += push.examples, *(push.turn or _NO_TURN)
     for span in push.spans:
         numbers += span.begin, span.end
+
     groups = fids, grads, counts, projections, push.dense, state_fids, state
     return pack_message(
         MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans)
@@ -150,33 +160,35 @@ def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
     _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
-    examples, after, token, wait_ms, *ends = message.numbers[7:]
+    examples, after, token, wait_ms, *span_bounds = message.numbers[7:]
     fids, grads, counts, projections, dense, state_fids, state = message.groups
-    if min(generation, version, examples) < 0 or not (
-        0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
-    ):
+
+    is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
+    if generation < 0 or examples < 0 or not is_origin_valid:
         raise CorruptMessageError(
             "a push has an invalid fencing token, origin or count of examples"
         )
-    if not (
-        fids.keys() == grads.keys() == counts.keys() >= projections.keys()
-        and state_fids.keys() == state.keys()
-    ):
+    are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= projections.keys()
+    if not are_gradients_complete or state_fids.keys() != state.keys():
         raise CorruptMessageError("a push lacks some arrays of a table")
     try:
-        spans = tuple(map(Span, message.labels, ends[::2], ends[1::2]))
+        spans = tuple(map(Span, message.labels, span_bounds[::2], span_bounds[1::2]))
     except ValueError as error:
         raise CorruptMessageError(f"invalid push message: {error}") from error
+
     rows = {}
     updates = {}
     for table, ids in fids.items():
         rows[table] = RowGradients(ids, grads[table], counts[table], projections.get(table))
     for table, ids in state_fids.items():
         updates[table] = StateUpdate(ids, state[table])
+
     origin = Origin((version,), weight, fields) if fields else None
-    head = spans, event_ts_us, ingest_us if has_ingest else None, generation
+    ingest_us = ingest_us if has_ingest else None
     turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
-    return Push(*head, rows, dense, origin, updates, examples, turn)
+    return Push(
+        spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates, examples, turn
+    )
 
 
 def encode_push_response(receipt: PushReceipt) -> Packed:
@@ -202,9 +214,11 @@ def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
     """Check a message's kind. Raise the error that a shard sent instead of a response."""
     if message.kind == kind:
         return
-    match message.labels:
-        case name, facts if message.kind == MessageKind.REJECTION and kind >= MessageKind.PULLED:
-            raise deserialize_error(name, facts, facts.encode())
+
+    expects_response = kind >= MessageKind.PULLED
+    if expects_response and message.kind == MessageKind.REJECTION and len(message.labels) == 2:
+        name, facts = message.labels
+        raise deserialize_error(name, facts, facts.encode())
     raise CorruptMessageError(
         f"received a message of kind {message.kind}, expected {kind.name.lower()}"
     )
@@ -251,40 +265,48 @@ def decode_positions_response(data: bytes) -> Positions:
 def encode_align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
     """Encode a worker's event-time progress, and how long it will wait for permission to continue."""
     member = report.membership
-    joins = member and [
-        member.partitions,
-        member.partitions_in_job,
-        member.stage,
-        member.batch_size,
-        member.drift_ticks,
-        int(member.timeout_s * 1_000),
-    ]
+    membership = None
+    if member is not None:
+        membership = [
+            member.partitions,
+            member.partitions_in_job,
+            member.stage,
+            member.batch_size,
+            member.drift_ticks,
+            int(member.timeout_s * 1_000),
+        ]
     state = [report.state, report.ticks, report.fits_until, report.is_live]
-    return encode_message(MessageKind.ALIGN, [*requested, *report.reader, *state, joins, wait_ms])
+    return encode_message(
+        MessageKind.ALIGN, [*requested, *report.reader, *state, membership, wait_ms]
+    )
 
 
 def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
     with Message(data, MessageKind.ALIGN).header_reader(11) as head:
         requested = _target_shard(head)
         reader = (head.read_int(), head.read_str())
+
         state = head.read_str()
         listed = head.read_nested("ticks")
         ticks = tuple(listed.read_int(most=_MOST_TICK) for _ in range(listed.length))
-        if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
+        has_ticks = 0 < len(ticks) <= _MAX_TICKS
+        needs_ticks = state == "waiting"
+        if state not in get_args(State) or has_ticks != needs_ticks:
             raise head.corruption_error(
                 f"has the worker state {state!r:.40} with {len(ticks)} event times, which is invalid"
             )
+
         fits_until = head.read_int(least=-1, most=_MOST_TICK)
         is_live = head.read_bool()
         member = head.read_optional_nested("membership")
-        joins = None if member is None else _decode_membership(member)
-        report = Report(reader, cast("State", state), ticks, fits_until, is_live, joins)
+        membership = None if member is None else _decode_membership(member)
+        report = Report(reader, cast("State", state), ticks, fits_until, is_live, membership)
         return requested, report, head.read_int()
 
 
 def encode_align_response(window: Window | None) -> bytes:
     """Encode the event-time range that a worker may train on next, or None if it must ask again."""
-    return encode_message(MessageKind.WINDOW, [window and astuple(window)])
+    return encode_message(MessageKind.WINDOW, [None if window is None else astuple(window)])
 
 
 def decode_align_response(data: bytes) -> Window | None:
@@ -293,10 +315,10 @@ def decode_align_response(data: bytes) -> Window | None:
         if fields is None:
             return None
         return Window(
-            fields.read_int(least=-1),
-            fields.read_optional_int(),
-            fields.read_bool(),
-            fields.read_bool(),
+            end=fields.read_int(least=-1),
+            batch_size=fields.read_optional_int(),
+            has_barrier=fields.read_bool(),
+            is_behind=fields.read_bool(),
         )
 
 
@@ -308,22 +330,34 @@ def encode_meet_request(requested: TargetShard, arrival: Arrival, wait_ms: int) 
 def decode_meet_request(data: bytes) -> tuple[TargetShard, Arrival, int]:
     with Message(data, MessageKind.MEET).header_reader(10) as head:
         requested = _target_shard(head)
-        numbers = head.read_int(), head.read_int(), head.read_int(least=1), head.read_int()
-        arrival = Arrival(*numbers, head.read_optional_int(), head.read_ints_by_name("counted"))
+        arrival = Arrival(
+            generation=head.read_int(),
+            member=head.read_int(),
+            members=head.read_int(least=1),
+            attempt=head.read_int(),
+            start=head.read_optional_int(),
+            counted=head.read_ints_by_name("counted"),
+        )
         return requested, arrival, head.read_int()
 
 
 def encode_meet_response(rotation: Rotation | None) -> bytes:
-    fields = rotation and [*rotation[:-1], sorted(rotation.counted.items())]
+    fields = None if rotation is None else [*rotation[:-1], sorted(rotation.counted.items())]
     return encode_message(MessageKind.ROTATION, [fields])
 
 
 def decode_meet_response(data: bytes) -> Rotation | None:
     with _decode_response(data, MessageKind.ROTATION).header_reader(1) as head:
-        if (fields := head.read_optional_nested("rotation")) is None:
+        fields = head.read_optional_nested("rotation")
+        if fields is None:
             return None
-        numbers = fields.read_int(), fields.read_int(), fields.read_int(least=1)
-        return Rotation(*numbers, fields.read_bool(), fields.read_ints_by_name("counted"))
+        return Rotation(
+            number=fields.read_int(),
+            rank=fields.read_int(),
+            workers=fields.read_int(least=1),
+            is_over=fields.read_bool(),
+            counted=fields.read_ints_by_name("counted"),
+        )
 
 
 def encode_read_request(
@@ -409,10 +443,10 @@ def _decode_selection(head: FieldReader) -> Selection:
 def _decode_membership(fields: FieldReader) -> Membership:
     names = fields.read_nested("partitions")
     return Membership(
-        tuple(names.read_str() for _ in range(names.length)),
-        fields.read_int(),
-        fields.read_int(),
-        fields.read_optional_int(),
-        fields.read_optional_int(),
-        fields.read_int() / 1_000,
+        partitions=tuple(names.read_str() for _ in range(names.length)),
+        partitions_in_job=fields.read_int(),
+        stage=fields.read_int(),
+        batch_size=fields.read_optional_int(),
+        drift_ticks=fields.read_optional_int(),
+        timeout_s=fields.read_int() / 1_000,
     )

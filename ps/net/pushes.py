@@ -62,15 +62,18 @@ class RequestStream:
         self._on_response = on_response
         self._clock = clock
         self._deadline_s = deadline_s
+
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._pending: deque[PendingRequest[Any]] = deque()
         self._unsent: list[Packed] = []
         self._channel: Channel | None = None
+
         # While the stream is busy, one thread is connecting, sending or receiving, and must end by _due_s.
         self._is_busy = True
         self._due_s = clock.monotonic_s() + deadline_s
         self._in_flight = 0
+
         self._error: PsError | None = None
         self._ended = threading.Event()
         threading.Thread(target=self._run, args=(connect,), name="stream", daemon=True).start()
@@ -95,8 +98,11 @@ class RequestStream:
         with self._lock:
             if self._is_busy or self._in_flight or not self._unsent:
                 return
-            requests, self._unsent, self._in_flight = self._unsent, [], len(self._unsent)
-            self._is_busy, self._due_s = True, self._clock.monotonic_s() + self._deadline_s
+            requests = self._unsent
+            self._unsent = []
+            self._in_flight = len(requests)
+            self._is_busy = True
+            self._due_s = self._clock.monotonic_s() + self._deadline_s
         self._run_exclusively(lambda channel: channel.send(requests))
 
     def wait_for(self, request: PendingRequest[T]) -> T:
@@ -113,15 +119,19 @@ class RequestStream:
         with self._lock:
             if request.outcome is not None or not (self._is_busy or self._in_flight):
                 return
+
             now_s = self._clock.monotonic_s()
             channel = None if self._is_busy else self._channel
             # A large response cannot arrive before it is read, so a late reader gets more time. A silent
             # shard gets none, or the timeouts of several shards would add up.
-            if reads := channel is not None and (now_s < self._due_s or channel.is_readable()):
-                self._is_busy, self._due_s = True, max(self._due_s, now_s + self._deadline_s / 2)
+            may_read = channel is not None and (now_s < self._due_s or channel.is_readable())
+            if may_read:
+                self._is_busy = True
+                self._due_s = max(self._due_s, now_s + self._deadline_s / 2)
             elif self._changed.wait(self._due_s - now_s):
                 return
-        if reads:
+
+        if may_read:
             self._run_exclusively(self._receive_responses)
         else:
             self._fail_stream(None)
@@ -190,6 +200,7 @@ class RequestStream:
                     self._channel = channel
                     self._is_busy = False
                     self._changed.notify_all()
+
                 self.flush()
                 self._enforce_deadlines()
                 with self._lock:

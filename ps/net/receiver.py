@@ -49,7 +49,7 @@ class _FollowedShard:
 
     leader: Leader | None
     source: FallbackSource
-    watch: BlockPrefetcher
+    prefetcher: BlockPrefetcher
     after: Cursor | None = None
     missed: bool = False
     live_base: Cursor | None = None
@@ -80,12 +80,14 @@ class LeaderReceiver:
         self._store = store
         self._selection = selection
         self._wait_s = wait_s
+
         self._lock = threading.RLock()
         self._counts = SourceCounts()
         self._on_update: Callable[[], None] = _do_nothing
         self._on_moved: Callable[[], None] = _do_nothing
         self._paused = paused
         self._closed = False
+
         self.routing_table = routing_table
         self._shards = [
             self._follow(shard, leader, None) for shard, leader in enumerate(routing_table.leaders)
@@ -109,6 +111,7 @@ class LeaderReceiver:
                     f"a receiver of model updates for {self.routing_table.shard_count} shard(s) cannot switch "
                     f"to {routing_table.shard_count} shard(s); create a new receiver"
                 )
+
             self.routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
                 old = self._shards[shard]
@@ -122,7 +125,7 @@ class LeaderReceiver:
         with self._lock:
             self._paused = True
             for followed in self._shards:
-                followed.watch.pause()
+                followed.prefetcher.pause()
 
     def resume(self) -> None:
         """Resume delivering model updates. Each shard's updates from the pause are merged into one."""
@@ -146,9 +149,13 @@ class LeaderReceiver:
             if self._paused or self._closed:
                 return []
         blocks = (
-            self._fetch_missed(followed, after) if followed.missed else followed.watch.take(after)
+            self._fetch_missed(followed, after)
+            if followed.missed
+            else followed.prefetcher.take(after)
         )
-        if blocks and after == followed.live_base and blocks[0].generation != generation:
+
+        has_new_leader = bool(blocks) and blocks[0].generation != generation
+        if has_new_leader and after == followed.live_base:
             raise ForeignBlockError(f"shard {shard}: the leader changed right after its snapshot")
         return blocks
 
@@ -161,20 +168,24 @@ class LeaderReceiver:
         followed = self._shards[shard]
         source = followed.source
         pieces = source.leader_snapshot() if followed.missed else source.base(beyond=followed.after)
-        from_leader = self._counts.bases_from_leader
-        at = None
+        earlier_leader_bases = self._counts.bases_from_leader
+
+        cursor = None
         try:
             while not self._paused and not self._closed:
-                if (piece := next(pieces, None)) is None:
-                    followed.missed, is_live = False, self._counts.bases_from_leader > from_leader
+                piece = next(pieces, None)
+                if piece is None:
+                    followed.missed = False
+                    came_from_leader = self._counts.bases_from_leader > earlier_leader_bases
                     with self._lock:  # the leader may have changed meanwhile
-                        self._shards[shard].live_base = at if is_live else None
+                        self._shards[shard].live_base = cursor if came_from_leader else None
                     return
-                at = piece.cursor
+                cursor = piece.cursor
                 yield piece
         except NotLeadingError:
             self._notify_leader_moved()
             raise
+
         why = (
             "replication has stopped" if self._closed else "publishing is paused; resume publishing"
         )
@@ -200,8 +211,8 @@ class LeaderReceiver:
         for shard, followed in enumerate(self._shards):
             if followed.leader is None:
                 faults[shard] = f"shard {shard} currently has no leader"
-            elif followed.watch.fault is not None:
-                faults[shard] = followed.watch.fault
+            elif followed.prefetcher.fault is not None:
+                faults[shard] = followed.prefetcher.fault
         return ReceiverStatus(self._counts, faults)
 
     def close(self, timeout_s: float = 5.0) -> None:
@@ -211,26 +222,30 @@ class LeaderReceiver:
             for followed in self._shards:
                 _stop_following(followed)
         for followed in self._shards:
-            followed.watch.join(timeout_s)
+            followed.prefetcher.join(timeout_s)
 
     def _follow(
         self, shard: int, leader: Leader | None, before: _FollowedShard | None
     ) -> _FollowedShard:
         shards = self.routing_table.shard_count
-        reached = None if leader is None else self._connect(leader, shards)
-        source = FallbackSource(shard, shards, reached, self._store, self._counts, self._selection)
-        watch = BlockPrefetcher(
+        connection = None if leader is None else self._connect(leader, shards)
+        source = FallbackSource(
+            shard, shards, connection, self._store, self._counts, self._selection
+        )
+        prefetcher = BlockPrefetcher(
             shard,
             source.read,
             self._notify_blocks,
             wait_s=self._wait_s,
             on_moved=self._notify_leader_moved,
         )
-        followed = _FollowedShard(leader, source, watch)
+
+        followed = _FollowedShard(leader, source, prefetcher)
         if before is not None:
-            followed.after, followed.missed = before.after, before.missed
+            followed.after = before.after
+            followed.missed = before.missed
             followed.live_base = before.live_base
-        watch.start(None if self._paused or followed.missed else followed.after)
+        prefetcher.start(None if self._paused or followed.missed else followed.after)
         return followed
 
     def _notify_blocks(self) -> None:
@@ -244,14 +259,15 @@ class LeaderReceiver:
         leader = followed.source.leader
         if leader is None:
             return []
+
         merged: list[Block] = []
         try:
-            while blocks := leader.read(
-                merged[-1].cursor if merged else after, 0.0, self._selection
-            ):
+            while blocks := leader.read(after, 0.0, self._selection):
                 merged = [merge_blocks([*merged, *blocks])]
+                after = merged[0].cursor
         except (ShardUnavailableError, NotLeadingError):
             return []  # the blocks are still due, and the follower will poll again
+
         with self._lock:
             if self._paused or self._closed:
                 return []
@@ -261,7 +277,7 @@ class LeaderReceiver:
 
 
 def _stop_following(followed: _FollowedShard) -> None:
-    followed.watch.stop()
+    followed.prefetcher.stop()
     followed.source.close()
 
 

@@ -77,6 +77,7 @@ class RemoteShard(ShardHandle):
         """
         keep_freed_memory()
         raise_open_file_limit()  # a worker has up to three connections to each shard
+
         self.address = address
         self.shard = shard
         self._display_name = f"shard {shard} at {address}"
@@ -85,10 +86,12 @@ class RemoteShard(ShardHandle):
         self._deadline_s = deadline_s
         # Whether a call has failed to reach the shard, with no successful call since.
         self.is_unavailable = False
+
         self._token = token.encode()
         self._tls = tls
         self._metadata = bearer_metadata(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
+
         unary = self._channel.unary_unary
         streamed = self._channel.unary_stream
         self._open: Any = streamed(connection.grpc_method_path(connection.OPEN))
@@ -98,10 +101,12 @@ class RemoteShard(ShardHandle):
         self._meet: Any = unary(connection.grpc_method_path(connection.MEET))
         self._read: Any = streamed(connection.grpc_method_path(connection.READ))
         self._base: Any = streamed(connection.grpc_method_path(connection.BASE))
+
         self._lock = threading.Lock()
         # Pulls without dense variables have their own stream, so that they do not wait for pushes.
         self._streams: dict[str, RequestStream] = {}
-        self._closed = self._is_holding = False
+        self._closed = False
+        self._is_buffering = False
 
     def begin_pull(
         self, fids: Mapping[str, U64], *, dense: DensePull
@@ -121,10 +126,10 @@ class RemoteShard(ShardHandle):
         return self._send_request("training", request, messages.decode_push_response)
 
     def start_buffering(self) -> None:
-        self._is_holding = True
+        self._is_buffering = True
 
     def flush(self) -> None:
-        self._is_holding = False
+        self._is_buffering = False
         for stream in list(self._streams.values()):
             stream.flush()
 
@@ -147,13 +152,15 @@ class RemoteShard(ShardHandle):
                     self._clock,
                     self._deadline_s,
                 )
+
         pending = stream.add(detach_message(request), decode)
-        if not self._is_holding:
+        if not self._is_buffering:
             stream.flush()
         return pending
 
     def _connect(self, opened: bytes) -> Channel:
-        (port, ticket), host = messages.decode_open_response(opened), host_of(self.address)
+        port, ticket = messages.decode_open_response(opened)
+        host = host_of(self.address)
         try:
             with socket.create_connection((host, port), connection.CONNECT_MS / 1_000) as connected:
                 connected.sendall(ticket)
@@ -219,6 +226,8 @@ class RemoteShard(ShardHandle):
             call = method(request, metadata=self._metadata)
         except ValueError as error:  # as in _call_unary
             raise self._mark_down("the client's connection to the shard was closed") from error
+
+        # The queue gets True for each frame, and False when the call has ended.
         progress: SimpleQueue[bool] = SimpleQueue()
         stalled = threading.Event()
 
@@ -236,8 +245,10 @@ class RemoteShard(ShardHandle):
 
         try:
             threading.Thread(target=cancel_if_stalled, name="stream-deadline", daemon=True).start()
-            for announced in (frames := map(record_frame, call)):
-                yield self._assemble_block(messages.decode_block_response(announced), frames)
+            # A frame announces a block's size, and _assemble_block() consumes the frames with its bytes.
+            frames = map(record_frame, call)
+            for announcement in frames:
+                yield self._assemble_block(messages.decode_block_response(announcement), frames)
         except grpc.RpcError as error:
             raise self._to_ps_error(None if stalled.is_set() else error, stall_s) from error
         finally:
@@ -252,16 +263,17 @@ class RemoteShard(ShardHandle):
             raise CorruptMessageError(
                 f"{self._display_name} announced a block of {n_bytes:,} bytes, which does not fit in memory"
             ) from error
-        at = 0
-        while at < n_bytes:
+
+        offset = 0
+        while offset < n_bytes:
             piece = next(frames, b"")
-            if not 0 < len(piece) <= n_bytes - at:
+            if not 0 < len(piece) <= n_bytes - offset:
                 raise CorruptMessageError(
-                    f"{self._display_name} sent an unexpected piece of {len(piece)} bytes at offset {at} of a "
+                    f"{self._display_name} sent an unexpected piece of {len(piece)} bytes at offset {offset} of a "
                     f"block of {n_bytes} bytes"
                 )
-            data[at : at + len(piece)] = piece
-            at += len(piece)
+            data[offset : offset + len(piece)] = piece
+            offset += len(piece)
         return decode_block(data)
 
     def _to_ps_error(
@@ -273,6 +285,7 @@ class RemoteShard(ShardHandle):
             return self._mark_down(f"no response within {deadline_s:g} s")
         if isinstance(error, OSError):
             return self._mark_down(str(error))
+
         # Every RpcError from a call is also a grpc.Call, which its type does not express.
         call: Any = error
         code: grpc.StatusCode = call.code()

@@ -88,19 +88,19 @@ class SelectionCache:
         """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError."""
         if selection is None:
             return list(iter_encoded_chunks(block))
-        found = self._get_cache_entry(block)
-        with found.lock:
-            if selection not in found.parts:
-                found.parts[selection] = list(iter_encoded_chunks(selection.select_from(block)))
-            return found.parts[selection]
+        encodings = self._get_cache_entry(block)
+        with encodings.lock:
+            if selection not in encodings.parts:
+                encodings.parts[selection] = list(iter_encoded_chunks(selection.select_from(block)))
+            return encodings.parts[selection]
 
     def _get_cache_entry(self, block: Block) -> _Encodings:
         """Return a model update's cache entry, creating it if needed. Only the newest ones stay cached."""
         with self._lock:
-            found = next((entry for entry in self._newest if entry.block is block), None)
-            if found is None:
-                found = _Encodings(block)
-                self._newest.append(found)
+            encodings = next((entry for entry in self._newest if entry.block is block), None)
+            if encodings is None:
+                encodings = _Encodings(block)
+                self._newest.append(encodings)
                 self._newest.sort(key=lambda entry: (entry.block.generation, entry.block.epoch))
                 del self._newest[:-_CACHED_BLOCKS]
-            return found
+            return encodings

@@ -80,7 +80,7 @@ class DataService:
         return grpc.stream_unary_rpc_method_handler(authorized_handler)
 
     def _streaming_handler(
-        self, answers: Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
+        self, respond: Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Wrap a handler that streams responses, so that the token is checked before the request is read."""
 
@@ -88,7 +88,7 @@ class DataService:
             requests: Iterator[bytes], context: grpc.ServicerContext
         ) -> Iterator[bytes]:
             self._check_token(context)
-            yield from answers(next(requests, b""), context)
+            yield from respond(next(requests, b""), context)
 
         return grpc.stream_stream_rpc_method_handler(authorized_handler)
 
@@ -99,12 +99,14 @@ class DataService:
         except PsError as error:
             yield messages.encode_error_response(error)
             return
+
         with self._port.expect_connection() as (ticket, arrivals):
             yield messages.encode_open_response(self._port.port, ticket)
             is_active = context.add_callback(lambda: arrivals.put(None))
             connected = arrivals.get() if is_active else None
         if connected is None:
             return
+
         try:
             with closing(Channel(connected, self._token, self._tls)) as channel:
                 if context.add_callback(channel.interrupt):
@@ -175,6 +177,7 @@ class DataService:
         try:
             requested, after, wait_ms, selection = messages.decode_read_request(request)
             self._check_target_shard(requested, "read")
+
             left_s = min(wait_ms / 1_000, _LONGEST_READ_S)
             blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
             while not blocks and left_s > _LONGEST_WAIT_S and context.is_active():
@@ -183,6 +186,7 @@ class DataService:
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
             yield _error_response("read", error)
             return
+
         for block in blocks:
             yield from self._iter_pieces("read", block, selection)
 
@@ -223,18 +227,18 @@ class DataService:
 
 def _rechunk_bytes(parts: list[bytes | memoryview]) -> Iterator[bytes]:
     """Yield the bytes in pieces of about _PIECE_BYTES, so that they are never in memory twice."""
-    held: list[bytes | memoryview] = []
-    held_bytes = 0
+    buffered: list[bytes | memoryview] = []
+    buffered_bytes = 0
     for part in parts:
-        for at in range(0, len(part), _PIECE_BYTES):
-            held.append(part[at : at + _PIECE_BYTES])
-            held_bytes += len(held[-1])
-            if held_bytes >= _PIECE_BYTES:
-                yield b"".join(held)
-                held = []
-                held_bytes = 0
-    if held:
-        yield b"".join(held)
+        for offset in range(0, len(part), _PIECE_BYTES):
+            buffered.append(part[offset : offset + _PIECE_BYTES])
+            buffered_bytes += len(buffered[-1])
+            if buffered_bytes >= _PIECE_BYTES:
+                yield b"".join(buffered)
+                buffered = []
+                buffered_bytes = 0
+    if buffered:
+        yield b"".join(buffered)
 
 
 def _error_response(call: Call, error: Exception) -> bytes:

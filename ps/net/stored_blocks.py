@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 # A read ends at this many blocks or bytes. A reader that is far behind reads again.
-_MOST_BLOCKS, _MOST_BYTES = 16, 32 << 20
+_MOST_BLOCKS = 16
+_MOST_BYTES = 32 << 20
 # How many times to try another checkpoint after finding a corrupt or pruned file.
-_MOST_WAYS = 8
+_MAX_ATTEMPTS = 8
 
 
 class StoredBlocks:
@@ -59,13 +60,13 @@ class StoredBlocks:
 
     def shard_count(self) -> int | None:
         """Return the newest checkpoint's shard count, or None if this model has none. Raises StoreError."""
-        found = self._find_newest_manifest(())
-        return None if found is None else len(found.shards)
+        newest = self._find_newest_manifest(())
+        return None if newest is None else len(newest.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
         """Return the next few checkpointed model updates after version `after`. Raises StoreError."""
         damaged: set[str] = set()
-        for _ in range(_MOST_WAYS):
+        for _ in range(_MAX_ATTEMPTS):
             manifest = self._matching_manifest(shards, damaged)
             if manifest is None:
                 return []
@@ -92,7 +93,7 @@ class StoredBlocks:
         At a damaged file, the pieces start again from other files if possible. Raises StoreError.
         """
         manifest = self._matching_manifest(shards, damaged)
-        if manifest is None or len(damaged) >= _MOST_WAYS:
+        if manifest is None or len(damaged) >= _MAX_ATTEMPTS:
             return None
         chain = manifest.shards[shard]
         if chain.cursor.epoch == 0 or (beyond is not None and not _is_newer(chain.cursor, beyond)):
@@ -121,8 +122,8 @@ class StoredBlocks:
         return (replace(piece, model=self._model) for piece in pieces)
 
     def _matching_manifest(self, shards: int, damaged: Collection[str]) -> Manifest | None:
-        found = self._find_newest_manifest(damaged)
-        return None if found is None or len(found.shards) != shards else found
+        newest = self._find_newest_manifest(damaged)
+        return None if newest is None or len(newest.shards) != shards else newest
 
     def _find_newest_manifest(self, damaged: Collection[str]) -> Manifest | None:
         """Return the newest checkpoint if it belongs to this model. The result is cached briefly."""
@@ -132,23 +133,25 @@ class StoredBlocks:
                 self._newest = self._poller.poll(damaged)
                 # A slow poll must not use up the time for which its result is cached.
                 self._polled_s = self._clock.monotonic_s()
-            found = self._newest
-        return None if found is None or found.model != self._model else found
+            newest = self._newest
+        return None if newest is None or newest.model != self._model else newest
 
     def _read_blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
-        begin = chain.base if first == 0 else block_end_version(chain.blocks[first - 1])
+        previous = chain.base if first == 0 else block_end_version(chain.blocks[first - 1])
         blocks: list[Block] = []
         for at in chain.blocks[first : first + _MOST_BLOCKS]:
             block = replace(read_block(self._location, chain.shard, at), model=self._model)
-            if begin is not None and block.previous_cursor != begin:
+            if previous is not None and block.previous_cursor != previous:
                 name = block_name(chain.shard, at)
                 raise CorruptFileError(
                     name,
-                    f"this update does not build on version {begin}, although the checkpoint's "
+                    f"this update does not build on version {previous}, although the checkpoint's "
                     "manifest says so",
                 )
+
+            # The reader's version may lie inside the first block, which then continues from that version.
             blocks.append(block if blocks else replace(block, after=after))
-            begin = block.cursor
+            previous = block.cursor
             if sum(map(payload_bytes, blocks)) >= _MOST_BYTES:
                 break
         return blocks
@@ -158,11 +161,14 @@ def _next_block_index(chain: ShardChain, after: Cursor) -> int | None:
     """Return the index of the checkpointed update that follows model version `after`, or None."""
     ends = list(map(block_end_version, chain.blocks))
     for number, end in enumerate(ends):
-        begin = ends[number - 1] if number else chain.base or Cursor(0, end.generation)
+        base = chain.base or Cursor(0, end.generation)
+        begin = ends[number - 1] if number else base
         if after == begin:
             return number
-        within = begin.epoch < after.epoch < end.epoch
-        if within and begin.generation == end.generation == after.generation:
+
+        # A saved block may merge several versions. It has whole rows, so it applies after any of them.
+        is_inside = begin.epoch < after.epoch < end.epoch
+        if is_inside and begin.generation == end.generation == after.generation:
             return number
     return None
 

@@ -61,7 +61,7 @@ class StreamPort:
     def close(self) -> None:
         """Stop listening. Connections that were handed over stay open. Safe to call twice."""
         self._stopped.set()
-        with suppress(OSError):  # where this fails, the thread stops at its next poll
+        with suppress(OSError):  # if this fails, the thread stops at its next poll
             self._listeners[0].shutdown(socket.SHUT_RDWR)
         self._thread.join()
 
@@ -69,18 +69,28 @@ class StreamPort:
         for listener in self._listeners:
             listener.settimeout(0)
             self._selector.register(listener, selectors.EVENT_READ)
+
         while not self._stopped.is_set():
             now_s = self._clock.monotonic_s()
             for key, _ in self._selector.select(_POLL_S):
                 ready = cast("socket.socket", key.fileobj)
-                (self._accept if key.data is None else self._read_ticket)(ready)
-            for oldest, deadline_s in list(self._ticket_deadlines.items()):
-                if now_s < deadline_s and len(self._ticket_deadlines) <= max_connections() // 4:
-                    break
-                self._unregister_socket(oldest).close()
+                is_listener = key.data is None  # a connection has a buffer for its ticket
+                if is_listener:
+                    self._accept(ready)
+                else:
+                    self._read_ticket(ready)
+            self._close_ticketless_connections(now_s)
+
         self._selector.close()
-        for held in (*self._listeners, *self._ticket_deadlines):
-            held.close()
+        for open_socket in (*self._listeners, *self._ticket_deadlines):
+            open_socket.close()
+
+    def _close_ticketless_connections(self, now_s: float) -> None:
+        """Close those that are overdue, and the oldest ones beyond a quarter of the connection limit."""
+        for oldest, deadline_s in list(self._ticket_deadlines.items()):
+            if now_s < deadline_s and len(self._ticket_deadlines) <= max_connections() // 4:
+                break
+            self._unregister_socket(oldest).close()
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -97,12 +107,13 @@ class StreamPort:
 
     def _read_ticket(self, connected: socket.socket) -> None:
         ticket = self._selector.get_key(connected).data
-        more = b""
+        received = b""
         with suppress(OSError):  # like the end of the connection
-            more = connected.recv(_TICKET_BYTES - len(ticket))
-        ticket += more
-        if more and len(ticket) < _TICKET_BYTES:
+            received = connected.recv(_TICKET_BYTES - len(ticket))
+        ticket += received
+        if received and len(ticket) < _TICKET_BYTES:
             return
+
         self._unregister_socket(connected)
         with self._lock:
             if arrivals := self._expected_tickets.pop(bytes(ticket), None):

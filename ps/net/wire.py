@@ -47,12 +47,14 @@ _MOST_LAYOUTS = 64
 _MAX_RANK = 32
 # An array of this size is sent from its own memory, because a copy would cost more than another system call.
 _LARGE_BYTES = 1 << 20
-_GAPS = [padding_bytes(size) for size in range(8)]
+# The padding after an array, by its size modulo 8.
+_PADDING = [padding_bytes(size) for size in range(8)]
 
 
 class MessageKind(IntEnum):
     """The type of a data service message. The numbers are part of the wire format."""
 
+    # Requests.
     PULL = 1
     PUSH = 2
     FENCE = 3
@@ -64,6 +66,8 @@ class MessageKind(IntEnum):
     ALIGN = 9
     OPEN = 10
     MEET = 11
+
+    # Responses.
     PULLED = 17
     RECEIPT = 18
     FENCED = 19
@@ -75,27 +79,34 @@ class MessageKind(IntEnum):
     REJECTION = 32
 
 
-_U64, _U32, _F32 = np.dtype("<u8"), np.dtype("<u4"), np.dtype("<f4")
+class _ArrayGroup(NamedTuple):
+    """The type of a group of named arrays. `title` is for error messages, and a rank of None allows any rank."""
+
+    title: str
+    dtype: np.dtype[Any]
+    rank: int | None
 
 
 class _MessageFormat(NamedTuple):
-    """The struct format of a kind's numbers, the further numbers for each label, and its groups of arrays.
-
-    A group has a title, a dtype, and a rank or None for any rank.
-    """
+    """The struct format of a kind's numbers, the further numbers for each label, and its groups of arrays."""
 
     numbers: str
     per_label: str = ""
-    groups: tuple[tuple[str, np.dtype[Any], int | None], ...] = ()
+    groups: tuple[_ArrayGroup, ...] = ()
 
 
-_FIDS, _DENSE = ("fids of table", _U64, 1), ("dense variable", _F32, None)
-_GRADIENTS = ("gradients of table", _F32, 2), ("counts of table", _U32, 1)
-_PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32, 2)
-_FORMS: dict[int, _MessageFormat] = {
+_FIDS = _ArrayGroup("fids of table", np.dtype("<u8"), rank=1)
+_GRADIENTS = _ArrayGroup("gradients of table", np.dtype("<f4"), rank=2)
+_COUNTS = _ArrayGroup("counts of table", np.dtype("<u4"), rank=1)
+_PROJECTIONS = _ArrayGroup("projections of table", np.dtype("<f4"), rank=1)
+_ROWS = _ArrayGroup("rows of table", np.dtype("<f4"), rank=2)
+_DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
+
+# The encoders in ps.net.messages name the numbers of each kind.
+_FORMATS: dict[int, _MessageFormat] = {
     MessageKind.PULL: _MessageFormat("2q", "", (_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd4q", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
+        "6qd4q", "2q", (_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
     ),
     MessageKind.PULLED: _MessageFormat("q", "", (_ROWS, _DENSE)),
     MessageKind.RECEIPT: _MessageFormat("4q"),
@@ -124,10 +135,10 @@ def pack_message(
     labels: tuple[str, ...] = (),
 ) -> Packed:
     """Encode an array message without copying its arrays. Raises ShapeError."""
-    form = _FORMS[kind]
-    listed = []
-    values = [*numbers]
-    parts: list[Any] = [b""]
+    form = _FORMATS[kind]
+    array_entries = []
+    header_values = [*numbers]
+    parts: list[Any] = [b""]  # the first part is replaced by the header below
     for group, arrays in enumerate(groups):
         for name, array in arrays.items():
             title, dtype, rank = form.groups[group]
@@ -136,36 +147,42 @@ def pack_message(
                     f"{title} {name!r}: got {array.dtype.name}{list(array.shape)}, expected "
                     f"{dtype.name}{'' if rank is None else f' of rank {rank}'}"
                 )
-            listed.append((group, name, array.ndim))
-            values += array.shape
-            parts += np.ascontiguousarray(array), _GAPS[array.nbytes & 7]
+            array_entries.append((group, name, array.ndim))
+            header_values += array.shape
+            parts += np.ascontiguousarray(array), _PADDING[array.nbytes % 8]
+
     try:
-        parts[0] = _header_struct(kind, len(labels), len(values) - len(numbers)).pack(*values)
+        parts[0] = _header_struct(kind, len(labels), len(header_values) - len(numbers)).pack(
+            *header_values
+        )
     except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
-    return (kind, labels, tuple(listed)), parts
+    return (kind, labels, tuple(array_entries)), parts
 
 
 @lru_cache(1_024)
 def _header_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
-    return struct.Struct(f"<{_FORMS[kind].numbers}{_FORMS[kind].per_label * labels}{dimensions}Q")
+    return struct.Struct(
+        f"<{_FORMATS[kind].numbers}{_FORMATS[kind].per_label * labels}{dimensions}Q"
+    )
 
 
 def _join_small(buffers: list[Any]) -> list[Any]:
     """Join each run of small buffers into a new bytearray, and keep the large arrays between them."""
     pieces: list[Any] = []
     begin = 0
-    for at, buffer in enumerate(buffers):
+    for position, buffer in enumerate(buffers):
         if type(buffer) is np.ndarray and buffer.nbytes >= _LARGE_BYTES:
-            pieces += bytearray().join(buffers[begin:at]), buffer.reshape(-1).view(np.uint8)
-            begin = at + 1
+            pieces += bytearray().join(buffers[begin:position]), buffer.reshape(-1).view(np.uint8)
+            begin = position + 1
     return [*pieces, bytearray().join(buffers[begin:])]
 
 
 def detach_message(message: Packed) -> Packed:
     """Return a message that no later write to its arrays changes. Large read-only arrays are not copied."""
-    description = message[0]
-    pieces = _join_small(message[1])
+    description, buffers = message
+    pieces = _join_small(buffers)
+    # The pieces alternate between new bytearrays and large arrays.
     pieces[1::2] = [array.copy() if array.flags.writeable else array for array in pieces[1::2]]
     return description, pieces
 
@@ -174,7 +191,8 @@ def frame_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> 
     """Return a frame's buffers, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
     parts = [bytes(FRAME.size)]
     for description, buffers in messages:
-        if (number := sent.get(description)) is not None:
+        number = sent.get(description)
+        if number is not None:
             parts.append(_LAYOUT.pack(number, 0))
         else:
             packed = _pack_head(MessageKind(description[0]), description)
@@ -183,12 +201,15 @@ def frame_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> 
             number = sent[description] = len(sent)
             parts += _LAYOUT.pack(number, len(packed)), packed, padding_bytes(len(packed))
         parts += buffers
+
     pieces = _join_small(parts)
-    if (size := sum(map(len, pieces)) - FRAME.size) > MOST_BYTES:
-        sent.clear()
+    size = sum(map(len, pieces)) - FRAME.size
+    if size > MOST_BYTES:
+        sent.clear()  # the receiver will not get this frame's layouts
         raise ShapeError(
             f"a message of {size:,} bytes exceeds the limit of {MOST_BYTES:,}; use smaller batches"
         )
+
     checksum = xxhash.xxh3_64(memoryview(pieces[0])[FRAME.size :])
     for piece in pieces[1:]:
         checksum.update(piece)
@@ -209,24 +230,28 @@ def split_messages(
 ) -> list[ArrayMessage]:
     """Decode a frame's body, and add new layouts to those of its connection. Raises CorruptMessageError."""
     _verify_checksum(body, checksum)
+
     messages = []
-    at = 0
+    offset = 0
     try:
-        while at < len(body):
-            number, size = _LAYOUT.unpack_from(body, at)
-            at += _LAYOUT.size
-            if size and number < _MOST_LAYOUTS:
-                layouts[number] = MessageLayout(_unpack_head(body[at : at + size]))
-                at += padded_size(size)
+        while offset < len(body):
+            number, description_bytes = _LAYOUT.unpack_from(body, offset)
+            offset += _LAYOUT.size
+            if description_bytes and number < _MOST_LAYOUTS:
+                layouts[number] = MessageLayout(
+                    _unpack_head(body[offset : offset + description_bytes])
+                )
+                offset += padded_size(description_bytes)
             if number not in layouts:
                 raise CorruptMessageError(f"a message has the unknown layout {number}")
-            message, at = layouts[number].read(body, at)
+            message, offset = layouts[number].read(body, offset)
             messages.append(message)
     except CorruptFileError as error:
         raise CorruptMessageError(f"invalid message: its {error.fault}") from error
     except (struct.error, TypeError, ValueError, OverflowError) as error:
         raise CorruptMessageError(f"a message does not fit into its frame ({error})") from error
-    if at != len(body):
+
+    if offset != len(body):
         raise CorruptMessageError("the last message of a frame is truncated")
     return messages
 
@@ -242,32 +267,39 @@ class MessageLayout:
         fields = FieldReader("message", description, "layout", 3)
         self._kind = fields.read_int()
         labels = fields.read_nested("labels")
-        if (form := _FORMS.get(self._kind)) is None:
+        form = _FORMATS.get(self._kind)
+        if form is None:
             raise fields.corruption_error(f"has the unknown kind {self._kind}")
         self._labels = tuple(labels.read_str() for _ in range(labels.length))
         self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
+
+        # The header has the kind's 8-byte numbers, and then the dimensions of all arrays.
+        self._number_count = _header_struct(self._kind, labels.length, 0).size // 8
+        # Each array's group, name and dtype, and the part of the header that holds its shape.
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
-        self._number_count = end = _header_struct(self._kind, labels.length, 0).size // 8
+        end = self._number_count
         for entry in fields.read_entries("arrays", 3):
             group = entry.read_int(most=len(form.groups) - 1)
             name = entry.read_str()
             _, dtype, rank = form.groups[group]
             begin = end
-            end = end + entry.read_int(rank or 0, rank or _MAX_RANK)
+            end += entry.read_int(least=rank or 0, most=rank or _MAX_RANK)
             self._arrays.append((group, name, dtype, slice(begin, end)))
-        if len({array[:2] for array in self._arrays}) < len(self._arrays):
+
+        distinct_arrays = {(group, name) for group, name, _, _ in self._arrays}
+        if len(distinct_arrays) < len(self._arrays):
             raise fields.corruption_error("lists an array twice")
         self._head = _header_struct(self._kind, labels.length, end - self._number_count)
 
-    def read(self, body: memoryview, at: int) -> tuple[ArrayMessage, int]:
+    def read(self, body: memoryview, offset: int) -> tuple[ArrayMessage, int]:
         """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""
-        head = self._head.unpack_from(body, at)
-        at += self._head.size
+        head = self._head.unpack_from(body, offset)
+        offset += self._head.size
         groups = [*map(dict.copy, self._groups)]
         for group, name, dtype, shape in self._arrays:
-            groups[group][name] = array = np.ndarray(head[shape], dtype, body, at)
-            at += (array.nbytes + 7) & -8
-        return ArrayMessage(self._kind, self._labels, head[: self._number_count], groups), at
+            groups[group][name] = array = np.ndarray(head[shape], dtype, body, offset)
+            offset += (array.nbytes + 7) & -8  # padded_size(), inlined for speed
+        return ArrayMessage(self._kind, self._labels, head[: self._number_count], groups), offset
 
 
 def encode_message(kind: MessageKind, head: Sequence[object]) -> bytes:
@@ -288,12 +320,13 @@ class Message:
     def __init__(self, data: bytes | memoryview, *expected: MessageKind) -> None:
         view = memoryview(data)
         head_bytes, kind = _parse_prelude(view)
-        whole = padded_size(_PRELUDE.size + head_bytes) + _CHECKSUM.size
-        if len(view) != whole:
+        declared_bytes = padded_size(_PRELUDE.size + head_bytes) + _CHECKSUM.size
+        if len(view) != declared_bytes:
             raise CorruptMessageError(
-                f"corrupt message: it has {len(view)} bytes, but declares {whole}"
+                f"corrupt message: it has {len(view)} bytes, but declares {declared_bytes}"
             )
         _verify_checksum(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
+
         if kind not in expected:
             names = " or ".join(kind.name.lower() for kind in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
@@ -313,9 +346,10 @@ class Message:
 
 
 def _verify_checksum(data: memoryview, checksum: int) -> None:
-    if (found := xxhash.xxh3_64_intdigest(data)) != checksum:
+    actual = xxhash.xxh3_64_intdigest(data)
+    if actual != checksum:
         raise CorruptMessageError(
-            f"a message of {len(data)} bytes has checksum {found:016x}, expected {checksum:016x}"
+            f"a message of {len(data)} bytes has checksum {actual:016x}, expected {checksum:016x}"
         )
 
 

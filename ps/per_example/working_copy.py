@@ -29,13 +29,15 @@ from trilith.ps.table.table import KEY_WORDS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, F64, I64, U32, U64
     from trilith.ps.messages import ExamplePush, PulledWeights
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.table.examples import KalmanState, Lent
+    from trilith.ps.table.examples import DenseKernelArgs, KalmanState
 
 # Retentions assume this multiple of the estimated curvature. Eight workers diverge at a tenth of it.
 _MARGIN = 2.0
+# The elements of the flat variable GAINS that hold each field's gain minus one (ps.optimizers.kalman).
+_FIELD_GAINS = slice(2, None, 2)
 
 
 class WorkingCopy:
@@ -46,18 +48,29 @@ class WorkingCopy:
         # This table stays empty, and supplies the settings and the clock.
         self._empty = Table(replace(self.spec, capacity_rows=1), seed=shards[0].seed).rows
         self._dense = DenseStore(
-            (variable for at in shards for variable in at.dense if not variable.held), 0
+            (variable for shard in shards for variable in shard.dense if not variable.held), seed=0
         )
+
+        # A copied row has only its weights and then its state. A pulled row is a table's row without its key.
         width = self.spec.width
         state_width = self.spec.state_width
-        self._layout = RowLayout(width + state_width, width, 0, width, state_width, 0, 0)
-        at = self._empty.layout
-        self._pulled_layout = at._replace(
-            stride=at.state_at + state_width - KEY_WORDS,
-            weights_at=at.weights_at - KEY_WORDS,
-            state_at=at.state_at - KEY_WORDS,
-            last_seen_at=at.last_seen_at - KEY_WORDS,
+        self._layout = RowLayout(
+            stride=width + state_width,
+            width=width,
+            weights_at=0,
+            state_at=width,
+            state_width=state_width,
+            last_seen_at=0,
+            epoch_at=0,
         )
+        table_layout = self._empty.layout
+        self._pulled_layout = table_layout._replace(
+            stride=table_layout.state_at + state_width - KEY_WORDS,
+            weights_at=table_layout.weights_at - KEY_WORDS,
+            state_at=table_layout.state_at - KEY_WORDS,
+            last_seen_at=table_layout.last_seen_at - KEY_WORDS,
+        )
+
         self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
         self._row_indexes: I64 = np.empty(0, np.int64)
 
@@ -78,7 +91,7 @@ class WorkingCopy:
         return rows
 
     def train(
-        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, given: PulledWeights
+        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, weights: PulledWeights
     ) -> tuple[F32, Push]:
         """Train a copy of the pulled rows, and return the predictions and the push.
 
@@ -87,49 +100,59 @@ class WorkingCopy:
         Raises NonFiniteGradientError.
         """
         width = self.spec.width
-        dense = given.dense
+        dense = weights.dense
         self._empty.advance_clock(examples.event_ts_us // 1_000_000)
-        rows = self.unpack_pulled(fids, given.rows[examples.table + WITH_STATE])
+        rows = self.unpack_pulled(fids, weights.rows[examples.table + WITH_STATE])
         self._rows = rows
         self._row_indexes = places
+
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
             self._dense.storage_view(name)[:] = words
-        before = rows.copy() if examples.origin else None
+
+        pulled_rows = rows.copy() if examples.origin else None
         core = replace(examples, statistics={}, observed=None)
         predictions = train_on_examples(self, self._dense, core, now_s=0, salt=0, version=0)
+
         retentions = np.zeros(len(fids), np.float32)
         trained = {name: self._dense.storage_view(name) for name in names}
-        kept = {name: np.zeros_like(words) for name, words in trained.items()}
-        if before is not None and len(predictions):
-            # All fields correct the same error, so it shrinks as if this row had the sum of their gains.
-            gains = 1 + trained[GAINS][2::2]
-            variances = before[:, width::2].T
+        dense_retentions = {name: np.zeros_like(words) for name, words in trained.items()}
+        if pulled_rows is not None and len(predictions):
+            gains = 1 + trained[GAINS][_FIELD_GAINS]
+            # All fields correct the same error, so it shrinks as if each row had the sum of their gains.
             rate = _MARGIN * gains.sum() * _mean_curvature(examples, predictions, trained)
-            surviving = 1 / (1 + rate * counts * variances[0])
-            # A retention of at most trained / pulled keeps variances and gains positive.
-            ratios = np.divide(rows[:, width::2].T, variances, order="C")
-            retentions[:] = np.fmin(surviving, ratios.min(axis=0))
-            before *= retentions[:, None]
-            rows -= before
-            kept[GAINS][2::2] = np.minimum(gains / (1 + pulled[GAINS][2::2]), 1)
-        updates = {
-            **examples.statistics,
-            **(examples.observed(predictions) if examples.observed else {}),
-        }
-        for name, share in kept.items():
-            update = np.array([trained[name] - share * pulled[name], share])
+            retentions[:] = _row_retentions(pulled_rows, rows, width, rate * counts)
+            # A retention of at most trained / pulled keeps the gains positive.
+            dense_retentions[GAINS][_FIELD_GAINS] = np.minimum(
+                gains / (1 + pulled[GAINS][_FIELD_GAINS]), 1
+            )
+
+            # The rows become their offsets: trained - retention * pulled.
+            pulled_rows *= retentions[:, None]
+            rows -= pulled_rows
+
+        updates = dict(examples.statistics)
+        if examples.observed:
+            updates.update(examples.observed(predictions))
+        for name, retention in dense_retentions.items():
+            update = np.array([trained[name] - retention * pulled[name], retention])
             updates.setdefault(name + WITH_STATE, update)  # a restart takes precedence
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, examples.to_push(changes, updates)
 
     def train_examples(
-        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+        self,
+        examples: ExamplePush,
+        variable: DenseKernelArgs,
+        kalman_state: KalmanState,
+        *,
+        now_s: int,
+        salt: int,
     ) -> F32:
         placed = PlacedRows(self._rows.reshape(-1), self._layout, self._row_indexes)
         return train_kalman(
-            self._empty, examples, variable, beside, now_s=now_s, salt=salt, placed=placed
+            self._empty, examples, variable, kalman_state, now_s=now_s, salt=salt, placed=placed
         )
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
@@ -137,8 +160,23 @@ class WorkingCopy:
         del now_s
         fids = as_fids(gradients.fids)
         grads = as_kernel_input(gradients.grads).reshape(-1)
-        given = self._rows.reshape(-1), self._layout, self._empty.policies
-        step_rows(*given, fids, grads, as_kernel_input(gradients.counts))
+        rows = self._rows.reshape(-1), self._layout, self._empty.policies
+        step_rows(*rows, fids, grads, as_kernel_input(gradients.counts))
+
+
+def _row_retentions(pulled: F32, trained: F32, width: int, curvatures: F64) -> F64:
+    """Return 1 / (1 + curvature * variance) for each row: the share of an error that survives the batch.
+
+    pulled, trained: The rows before and after training. After `width` weights, every other column is a variance.
+    curvatures: The total curvature of each row's examples.
+    """
+    variances = pulled[:, width::2].T
+    surviving = 1 / (1 + curvatures * variances[0])
+
+    # A retention of at most trained / pulled keeps the variances positive.
+    variance_ratios = np.divide(trained[:, width::2].T, variances, order="C")
+    retentions: F64 = np.fmin(surviving, variance_ratios.min(axis=0))
+    return retentions
 
 
 def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:
@@ -146,9 +184,13 @@ def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str,
     weight = 1.0 if examples.importance is None else float(examples.importance.mean())
     if examples.loss == SQUARED:
         return weight / 4
-    if examples.loss < WEIGHTED_LOGISTIC:
+
+    is_binary = examples.loss < WEIGHTED_LOGISTIC
+    if is_binary:
         # The squared error stays large if the model is confidently wrong.
         errors = np.square(predictions - examples.labels)
         return weight * float(max(errors.mean(), (predictions * (1 - predictions)).mean()))
+
     means = predictions if examples.loss == POISSON else predictions / (1 + predictions)
-    return weight * float(means.mean()) / max(float(dense[examples.known][2]), 1e-12)
+    spread = float(dense[examples.known][2])  # a label's statistics are its count, mean and spread
+    return weight * float(means.mean()) / max(spread, 1e-12)

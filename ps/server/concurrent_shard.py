@@ -41,9 +41,10 @@ T = TypeVar("T")
 _GATHER_ROWS = 32_768
 # The bytes copied while an epoch is cut, which takes about 10 ms. Otherwise the next push would copy the rows
 # that it touches, at several times the cost. See sync_cost in benchmarks.staleness.
-_FIRST_TURN_BYTES = 32 << 20
+_FIRST_GATHER_BYTES = 32 << 20
 # In addition to its floats, copying a row costs as much as a cache line and its key.
-_ROW_BYTES, _FLOAT_BYTES = 76, 4
+_ROW_BYTES = 76
+_FLOAT_BYTES = 4
 _ALL_ROWS = 1 << 62
 # If another call holds the lock longer than this, poll() returns the previous status.
 _POLL_S = 0.02
@@ -100,26 +101,33 @@ class ConcurrentShard:
         self._on_gathered = on_gathered
         self.spec = shard.spec
         self.shards = shards
+
         # Large layers must not displace the blocks before them, even if a sync and a checkpoint are close together.
         self.log = BlockLog(limits.log_bytes + 2 * shard.dense.size_bytes, limits.log_blocks)
-        begin = SealedBlock(shard.current_header(), _row_counts(shard))
-        self.uncommitted = UncommittedBlocks(begin, limits.unsaved_bytes, limits.unsaved_blocks)
+        initial = SealedBlock(shard.current_header(), _row_counts(shard))
+        self.uncommitted = UncommittedBlocks(initial, limits.unsaved_bytes, limits.unsaved_blocks)
         self.saving = threading.Lock()
+
         self._where = where
         self._limits = limits
         self._shard = shard
         if limits.rows_bytes and shard.budget.limit_bytes is None:
             shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
+
+        # The lock's first stage guards the rows, and its second the output stages. `with self._lock` excludes both.
         self._lock = TwoStageLock()
         # While a push trains its output stages: the earlier weights of their variables, for pulls.
-        self._outputs: dict[str, F32] = {}
+        self._earlier_output_weights: dict[str, F32] = {}
+        # Held while a model version is cut and gathered. Take it before `_lock`.
         self._seal_lock = threading.Lock()
+
         self._is_leading = False
         self._aligner = SharedAligner()
         self._turns = TurnOrder()
         self.meeting = Meeting()
         # A shard that has led may hold updates since its last block that no other copy has.
         self._has_led = False
+
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
         self._requested_epoch = 0
         # The latest epochs that were requested with layers.
@@ -128,10 +136,15 @@ class ConcurrentShard:
         self._cut_rows: dict[str, int] = {}
         self._unpublished_block: Block | None = None
         # The cursors at which a reader may wait for the first block.
-        self._initial_cursors = {begin.block.cursor}
-        self._poll = _read_status(shard, self._aligner)
-        floats = max((table.width + table.state_width for table in self.spec.tables), default=0)
-        self._first_turn_rows = _FIRST_TURN_BYTES // (_ROW_BYTES + _FLOAT_BYTES * floats)
+        self._initial_cursors = {initial.block.cursor}
+
+        self._last_status = _read_status(shard, self._aligner)
+        widest_row_floats = max(
+            (table.width + table.state_width for table in self.spec.tables), default=0
+        )
+        self._first_gather_rows = _FIRST_GATHER_BYTES // (
+            _ROW_BYTES + _FLOAT_BYTES * widest_row_floats
+        )
 
     @property
     def generation(self) -> int:
@@ -156,10 +169,10 @@ class ConcurrentShard:
         """Return the current status, or the previous one if the shard is busy. `examples` is always current."""
         if self._lock.first.acquire(_POLL_S):
             try:
-                self._poll = _read_status(self._shard, self._aligner)
+                self._last_status = _read_status(self._shard, self._aligner)
             finally:
                 self._lock.first.release()
-        return replace(self._poll, examples=self._shard.trained.examples)
+        return replace(self._last_status, examples=self._shard.trained.examples)
 
     def unsaved_bytes(self) -> int:
         """Estimate the memory for the changes that no save has taken, beyond the log. This needs no lock."""
@@ -171,7 +184,7 @@ class ConcurrentShard:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock.first:
             self._require_leader("a pull")
-            outputs = self._outputs
+            outputs = self._earlier_output_weights
             pulled = self._shard.begin_pull(fids, dense=dense).result()
         if not (dense and outputs):
             return pulled
@@ -198,21 +211,21 @@ class ConcurrentShard:
         """
         stages = examples.observed
         dense = self._shard.dense
-        if not isinstance(stages, OutputStages) or any(
-            key.removesuffix(WITH_STATE) in stages.variables for key in examples.statistics
-        ):
+        if not isinstance(stages, OutputStages) or _has_gradients_for(examples, stages):
             with self._lock:
                 self._require_leader("per-example training")
                 return self._shard.train_examples(examples)
+
         with ExitStack() as second_stage:
             with self._lock.first:
                 self._require_leader("per-example training")
                 predictions = self._shard.train_examples(replace(examples, observed=None))
                 if predictions is None:
                     return None
+                # Take the second stage before releasing the first, so that pushes keep their order.
                 second_stage.enter_context(self._lock.second)
-                self._outputs = dense.copy_weights(stages.variables)
-                second_stage.callback(setattr, self, "_outputs", {})
+                self._earlier_output_weights = dense.copy_weights(stages.variables)
+                second_stage.callback(setattr, self, "_earlier_output_weights", {})
             dense.apply(stages(predictions, dense))
         return predictions
 
@@ -253,31 +266,36 @@ class ConcurrentShard:
         Raises NotLeadingError after a promotion or rollback, or BlockGapError if the reader is too slow.
         """
         with self._lock:
-            # After a promotion, the shard's own cursor is one that no reader can have yet.
             shard = self._shard
             generation = self.generation
-            at = self.uncommitted.newest_cursor
-            first = make_opening_block(self.spec.model, self.number, names := _row_counts(shard))
-        yield first
-        rows = ({name: piece} for name in names for piece in shard.table(name).export_pieces())
+            # After a promotion, the shard's own cursor is one that no reader can have yet.
+            cursor = self.uncommitted.newest_cursor
+            row_counts = _row_counts(shard)
+            opening = make_opening_block(self.spec.model, self.number, row_counts)
+        yield opening
+
+        pieces = (
+            {name: piece} for name in row_counts for piece in shard.table(name).export_pieces()
+        )
         while True:
             with self._seal_lock:
                 self._finish_seal()
                 with self._lock:
                     if self.generation != generation:
                         raise NotLeadingError(self._where, "a base snapshot", "its leader changed")
-                    missed = (
-                        [] if at == self.uncommitted.newest_cursor else self.log.read(at, _ALL_ROWS)
-                    )
-                    at = self.uncommitted.newest_cursor
-                    tables = next(rows, None)
+                    is_current = cursor == self.uncommitted.newest_cursor
+                    missed = [] if is_current else self.log.read(cursor, _ALL_ROWS)
+                    cursor = self.uncommitted.newest_cursor
+                    tables = next(pieces, None)
                     if tables is None:
                         head = shard.snapshot_header(clock.now_us())
-            yield from (make_rows_block(first, block.tables) for block in missed)
+
+            yield from (make_rows_block(opening, block.tables) for block in missed)
             if tables is None:
                 break
-            yield check_weights_finite(self.spec, make_rows_block(first, tables))
-        head = replace(head, epoch=at.epoch, generation=at.generation)
+            yield check_weights_finite(self.spec, make_rows_block(opening, tables))
+
+        head = replace(head, epoch=cursor.epoch, generation=cursor.generation)
         yield check_weights_finite(self.spec, make_closing_block(head))
 
     def read(
@@ -288,11 +306,11 @@ class ConcurrentShard:
         Raises BlockGapError or ForeignBlockError if the reader must reload a full snapshot. A reader that is
         ahead of a restored shard waits for the next sync epoch instead.
         """
-        at = self.uncommitted.newest_cursor
-        is_ahead = after.generation == at.generation and after.epoch > at.epoch
+        newest = self.uncommitted.newest_cursor
+        is_ahead = after.generation == newest.generation and after.epoch > newest.epoch
         if self.log.size_bytes == 0 and after not in self._initial_cursors and not is_ahead:
             raise ForeignBlockError(
-                f"shard {self.number} is at version {at.epoch} (leader generation {at.generation}) and "
+                f"shard {self.number} is at version {newest.epoch} (leader generation {newest.generation}) and "
                 f"has no updates for a reader at version {after.epoch} (leader generation "
                 f"{after.generation}); reload from a base snapshot"
             )
@@ -326,12 +344,15 @@ class ConcurrentShard:
             with self._lock:
                 self._require_leader("sealing an epoch")
                 needs_layers = layers and epoch not in self._layer_epochs
-                if epoch is not None and epoch <= self._requested_epoch and not needs_layers:
+                is_repeated = epoch is not None and epoch <= self._requested_epoch
+                if is_repeated and not needs_layers:
                     return
+
                 self._cut_rows = _row_counts(self._shard)
                 number = max(epoch or 0, self._shard.cursor.epoch + 1)
                 crash_point("seal.begin")
                 self._shard.begin_seal(sealed_us, number, layers)
+
                 self._requested_epoch = max(epoch or 0, self._requested_epoch)
                 if needs_layers:
                     self._layer_epochs.append(epoch)
@@ -351,7 +372,7 @@ class ConcurrentShard:
         interrupted is finished first. Raises NotLeadingError or NonFiniteWeightsError.
         """
         self.prepare_seal()
-        self.close_epoch(epoch, sealed_us, self._first_turn_rows, layers)
+        self.close_epoch(epoch, sealed_us, self._first_gather_rows, layers)
         with self._seal_lock:
             self._finish_seal()
         if self._limits.has_readers:
@@ -373,20 +394,19 @@ class ConcurrentShard:
         with self._seal_lock:
             self._finish_seal()
             with self._lock:
-                at = self._shard.cursor
+                cursor = self._shard.cursor
                 self._requested_epoch = epoch
-                if self._is_leading and at.generation == generation:
+                if self._is_leading and cursor.generation == generation:
                     return
                 self._require_newer_generation(generation)
+
                 # Follow the readers' cursor. After an earlier promotion with no sealed epoch, the shard's own
                 # cursor is one that no reader can have.
                 after = self.uncommitted.newest_cursor
-                self._shard.promote(generation, epoch=max(epoch, at.epoch), follows=after)
+                self._shard.promote(generation, epoch=max(epoch, cursor.epoch), follows=after)
                 self.uncommitted.fill_gap(after)
                 self._initial_cursors.add(after)
-                self._aligner = SharedAligner()
-                self._turns, self.meeting = TurnOrder(), Meeting()
-                self._is_leading = self._has_led = True
+                self._start_leading()
 
     def step_down(self) -> None:
         """Wait for the current call, then stop accepting pulls and pushes."""
@@ -419,18 +439,26 @@ class ConcurrentShard:
                 if _state_fingerprint(shard) != state:
                     raise SpecError(f"{self._where} changed during the rollback; try again")
                 self._require_newer_generation(generation)
+
                 # After an error below, this copy neither publishes nor can be elected.
                 self._is_leading = False
                 self._has_led = True
                 shard.fence({_ROLLBACK: generation})
                 shard.rewind_non_row_state(earlier)
                 write()
+
                 self._requested_epoch = epoch
                 epoch = max(epoch, shard.cursor.epoch)
                 shard.promote(generation, epoch=epoch, follows=self.uncommitted.newest_cursor)
-                self._aligner = SharedAligner()
-                self._turns, self.meeting = TurnOrder(), Meeting()
-                self._is_leading = self._has_led = True
+                self._start_leading()
+
+    def _start_leading(self) -> None:
+        """Accept pulls and pushes. Workers must report and meet again. The caller holds the lock."""
+        self._aligner = SharedAligner()
+        self._turns = TurnOrder()
+        self.meeting = Meeting()
+        self._is_leading = True
+        self._has_led = True
 
     def replace_positions(
         self, old: Positions, new: Positions, generation: int, epoch: int
@@ -442,6 +470,7 @@ class ConcurrentShard:
                 self._require_leader("replacing offsets")
                 self._check_positions(old)
                 self._require_newer_generation(generation)
+
                 head = self._shard.current_header()
                 self._shard.finish_restore(
                     replace(head, positions=new, owners={_ROLLBACK: generation})
@@ -449,12 +478,13 @@ class ConcurrentShard:
                 self._shard.promote(
                     generation, epoch=max(epoch, head.epoch), follows=self.uncommitted.newest_cursor
                 )
-                self._requested_epoch, self._aligner = epoch, SharedAligner()
+                self._requested_epoch = epoch
+                self._aligner = SharedAligner()
 
-    def call_under_lock(self, at: Callable[[Shard], T]) -> T:
+    def call_under_lock(self, function: Callable[[Shard], T]) -> T:
         """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:
-            return at(self._shard)
+            return function(self._shard)
 
     def expire(self, *, dry_run: bool = False) -> dict[str, int]:
         """Remove expired rows, or only count them with dry_run. Return the counts by table (leader only)."""
@@ -478,9 +508,9 @@ class ConcurrentShard:
                     return
                 crash_point("seal.gather")
                 # The shard returns each block only once, so keep it until it is published.
-                self._unpublished_block = self._unpublished_block or self._shard.gather(
-                    _GATHER_ROWS
-                )
+                if self._unpublished_block is None:
+                    self._unpublished_block = self._shard.gather(_GATHER_ROWS)
+
             if self._unpublished_block is not None:
                 # A diverged version stays here, and so blocks all later ones.
                 check_weights_finite(self.spec, self._unpublished_block)
@@ -501,20 +531,20 @@ class ConcurrentShard:
             self.log.append(block)
 
     def _check_positions(self, positions: Positions) -> None:
-        found = self._shard.positions()
-        if found != dict(positions):
+        applied = self._shard.positions()
+        if applied != dict(positions):
             raise SpecError(
-                f"{self._where}: shard {self.number} has trained up to the offsets {found}, but the "
+                f"{self._where}: shard {self.number} has trained up to the offsets {applied}, but the "
                 f"newest checkpoint is at {dict(positions)}; pause the workers and save a checkpoint "
                 "before rolling back"
             )
 
     def _require_newer_generation(self, generation: int) -> None:
-        at = self._shard.cursor.generation
-        if at >= generation:
+        current = self._shard.cursor.generation
+        if current >= generation:
             raise SpecError(
                 f"{self._where}: shard {self.number} cannot lead at generation {generation}, because it "
-                f"has already seen the fencing token {at}; use a higher generation"
+                f"has already seen the fencing token {current}; use a higher generation"
             )
 
     def _require_leader(self, requested: str) -> None:
@@ -524,6 +554,11 @@ class ConcurrentShard:
                 requested,
                 f"this process holds a copy of shard {self.number} of {self.shards} but is not the leader",
             )
+
+
+def _has_gradients_for(examples: ExamplePush, stages: OutputStages) -> bool:
+    """Return whether training the rows would also change a variable of the output stages."""
+    return any(key.removesuffix(WITH_STATE) in stages.variables for key in examples.statistics)
 
 
 def _row_counts(shard: Shard) -> dict[str, int]:

@@ -28,14 +28,16 @@ class FairLock:
             if not self._is_held:
                 self._is_held = True
                 return True
-            turn = threading.Lock()
-            turn.acquire()
-            self._waiters.append(turn)
-        if turn.acquire(timeout=-1 if timeout_s is None else timeout_s):
+            # This thread blocks on a lock of its own, which release() unlocks to hand over.
+            waiter = threading.Lock()
+            waiter.acquire()
+            self._waiters.append(waiter)
+
+        if waiter.acquire(timeout=-1 if timeout_s is None else timeout_s):
             return True
         with self._lock:
-            if turn in self._waiters:
-                self._waiters.remove(turn)
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
                 return False
             return True  # the lock was granted just as the wait timed out
 
@@ -66,6 +68,7 @@ class TwoStageLock:
 
     def __enter__(self) -> None:
         self.first.acquire()
+        # Wait for a running second stage. No other can start, because that needs `first`.
         if self.second.locked():
             self.second.acquire()
             self.second.release()

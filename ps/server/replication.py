@@ -108,20 +108,22 @@ class Replication:
                 self._ended.wait(_RETRY_S)
 
     def _replicate_once(self, source: BlockSource) -> None:
-        held = self._pending_shard or self._held
-        if held is None:
+        standby = self._pending_shard or self._held
+        if standby is None:
             self._rebuild_standby(source)
             return
+
         has_applied = False
         try:
-            is_to_fit = held is self._pending_shard and not self._started_mid_epoch
-            after = self._waiting[-1].cursor if self._waiting else held.uncommitted.newest_cursor
-            for block in source.read(after, 0.0 if is_to_fit else _POLL_S):
+            # A restored shard is installed as soon as a read shows that it matches the leader, so do not wait.
+            is_probe = standby is self._pending_shard and not self._started_mid_epoch
+            after = self._waiting[-1].cursor if self._waiting else standby.uncommitted.newest_cursor
+            for block in source.read(after, 0.0 if is_probe else _POLL_S):
                 self._waiting.append(block)
                 if not block.lacks_layers:
                     blocks = self._waiting
                     self._waiting = []
-                    held.apply_leader_block(merge_blocks(blocks), lambda: self.is_active)
+                    standby.apply_leader_block(merge_blocks(blocks), lambda: self.is_active)
                     has_applied = True
                 elif len(self._waiting) >= _MOST_WAITING:
                     self._waiting = [merge_blocks(self._waiting)]
@@ -130,12 +132,13 @@ class Replication:
             self._pending_shard = self._held = None
             self._waiting = []
             return
+
         self._attempts = 0
-        if held is self._pending_shard:
+        if standby is self._pending_shard:
             if has_applied or not self._started_mid_epoch:
-                self._install_standby(held)
-        elif held.uncommitted.needs_merge():
-            self._trim_uncommitted(held)
+                self._install_standby(standby)
+        elif standby.uncommitted.needs_merge():
+            self._trim_uncommitted(standby)
 
     def _trim_uncommitted(self, held: ConcurrentShard) -> None:
         """Free memory by dropping the model updates that are already in a checkpoint and merging the rest."""
@@ -154,29 +157,34 @@ class Replication:
             self._ended.wait(_RETRY_S)
         if self._ended.is_set():
             return
-        held = None
+
+        standby = None
+        # Every other attempt skips the store, because the leader may be unable to continue from its checkpoint.
         if self._attempts % 2 == 0:
             try:
-                held = self._bootstrap.from_store(lambda: self._install_standby(None))
+                standby = self._bootstrap.from_store(lambda: self._install_standby(None))
             except PsError as error:
                 logger.info(
                     "cannot start the standby from the store, using the leader's base snapshot: %s",
                     error,
                 )
+
         self._attempts += 1
-        self._started_mid_epoch = held is None
-        if held is None:
-            held = self._bootstrap.from_leader_snapshot(source.base())
+        self._started_mid_epoch = standby is None
+        if standby is None:
+            standby = self._bootstrap.from_leader_snapshot(source.base())
         trim_heap()  # release the memory used for loading
+
         if self._replaces or self._started_mid_epoch:
-            self._pending_shard = held
+            self._pending_shard = standby
         else:
-            self._install_standby(held)
+            self._install_standby(standby)
 
     def _install_standby(self, held: ConcurrentShard | None) -> None:
         self._pending_shard = None
         if self._install(self, held):
-            self._held, self._replaces = held, held is not None
+            self._held = held
+            self._replaces = held is not None
 
     def _ensure_connected(self) -> BlockSource:
         with self._source_lock:

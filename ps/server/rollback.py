@@ -55,6 +55,7 @@ class Comparison:
             name: np.zeros(table.rows.used_rows, np.uint8)
             for name, table in self._live_tables.items()
         }
+        # The IDs that only the checkpoint has. Each table serves as a compact set.
         self._absent = defaultdict[str, Table](lambda: Table(TableSpec("rollback", 1, Overwrite())))
         return self._mark_differences
 
@@ -66,8 +67,13 @@ class Comparison:
         marks = self._marks[name]
         n = rows.fids.size
         is_live = (numbers >= 0) & (numbers < marks.size)
-        marks[numbers[n:][is_live[n:]]] = _NEW
-        marks[numbers[:n][is_live[:n]]] = differs[is_live[:n]] + np.uint8(_SAME)
+
+        # The first n numbers belong to the saved rows, and the others to the saved removals.
+        removed_rows = numbers[n:][is_live[n:]]
+        saved_rows = numbers[:n][is_live[:n]]
+        marks[removed_rows] = _NEW
+        marks[saved_rows] = np.where(differs[is_live[:n]], _DIFFERENT, _SAME)
+
         if not is_live.all():
             fids = rows.fids[~is_live[:n]]
             seen_s = np.zeros(fids.size, np.uint32)
@@ -84,15 +90,16 @@ class Comparison:
             absent = len(self._absent.get(name, ()))
             if kept + absent > table.rows.capacity_rows:
                 raise TableFullError(name, table.rows.capacity_rows)
+
             written = absent + int(np.count_nonzero(marks == _DIFFERENT))
-            changed = changed + written
-            removed = removed + max(len(table) - kept, 0)
+            changed += written
+            removed += max(len(table) - kept, 0)
             size_bytes += written * row_bytes
             shard_bytes += len(table) * row_bytes
+
         size_bytes += removed * _REMOVAL_BYTES
-        return RollbackResult(
-            changed, removed, size_bytes > max(small_bytes, _MOST_SHARE * shard_bytes)
-        )
+        is_too_large_to_publish = size_bytes > max(small_bytes, _MOST_SHARE * shard_bytes)
+        return RollbackResult(changed, removed, is_too_large_to_publish)
 
     def load_earlier_state(self) -> Shard:
         """Read the checkpoint again, and return its state without the rows that have not changed."""
@@ -101,9 +108,10 @@ class Comparison:
     def _changed_rows(self, name: str, rows: TableDelta) -> TableDelta:
         marks = self._marks[name]
         wanted = self._absent[name].contains(rows.fids)
-        numbers = self._live_shard.call_under_lock(
+        numbers, _ = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
-        )[0][: wanted.size]
+        )
+        numbers = numbers[: rows.fids.size]  # without those of the removals
         is_live = (numbers >= 0) & (numbers < marks.size)
         wanted[is_live] = marks[numbers[is_live]] == _DIFFERENT
         return select_rows(rows, np.flatnonzero(wanted), np.arange(rows.removed.size))
@@ -114,11 +122,13 @@ class Comparison:
             arrays = table.rows.arrays
             layout = table.rows.layout
             marks = self._marks[name]
-            for at in range(0, marks.size, _PIECE_ROWS):
-                starts = (at + np.flatnonzero(marks[at : at + _PIECE_ROWS] == _NEW)) * layout.stride
-                starts = starts[arrays.meta[starts + layout.epoch_at] != FREE_EPOCH]
-                table.remove(arrays.keys[starts // 2])
+            for begin in range(0, marks.size, _PIECE_ROWS):
+                new_rows = begin + np.flatnonzero(marks[begin : begin + _PIECE_ROWS] == _NEW)
+                first_words = new_rows * layout.stride
+                is_in_use = arrays.meta[first_words + layout.epoch_at] != FREE_EPOCH
+                table.remove(arrays.keys[first_words[is_in_use] // 2])  # a key is two words wide
                 on_progress()
+
             for rows in earlier.table(name).export_pieces():
                 table.upsert(rows.fids, rows.weights, rows.state, rows.last_seen_s)
                 on_progress()
@@ -128,11 +138,14 @@ def compare_table(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
     """Return the row numbers of `rows.fids` and then `rows.removed`, and whether each found row differs."""
     table.check_delta_shape(rows)
     fids = np.concatenate([rows.fids, rows.removed])
-    result = np.empty(fids.size, np.int64), np.zeros(rows.fids.size, np.bool_)
+    numbers = np.empty(fids.size, np.int64)
+    differs = np.zeros(rows.fids.size, np.bool_)
     columns = rows.last_seen_s, rows.weights, rows.state
     seen_s, weights, state = (
         as_kernel_input(column).reshape(-1).view(np.uint32) for column in columns
     )
     live = table.rows
-    compare_rows(live.reading, live.layout, fids, seen_s, weights, state, *scratch(), *result)
-    return result
+    compare_rows(
+        live.reading, live.layout, fids, seen_s, weights, state, *scratch(), numbers, differs
+    )
+    return numbers, differs

@@ -39,14 +39,17 @@ def save_blocks(
     """
     crash_point("save.drop_committed")
     uncommitted.drop_through(after)
+
     crash_point("save.take")
     before, blocks = uncommitted.take(after, upto)
     if not blocks:
         return SavedBlock(replace(before.head, after=after), 0, before.rows, quiet=True)
+
     crash_point("save.merge")
     merged = SealedBlock(merge_blocks([entry.block for entry in blocks]), blocks[-1].rows)
     if has_no_data_changes(before.block, [entry.block for entry in blocks]):
         return SavedBlock(merged.head, 0, merged.rows, quiet=True)
+
     crash_point("save.write")
     n_bytes = write_block(location, merged.block, on_progress)
     return SavedBlock(merged.head, n_bytes, merged.rows)

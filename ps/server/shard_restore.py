@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 # Used only for resharding, which a shard server never does.
 _MEMORY_BYTES = 64 << 20
+# The allowance for the interpreter and its libraries, in addition to the rows.
 _LIBRARIES_BYTES = 256 << 20
 
 
@@ -43,17 +44,19 @@ def restore_shard(
     """
     if manifest is None:
         return Shard(spec)
-    needed = (
-        sum(manifest.rows.get(table.name, 0) * row_bytes(table) for table in spec.tables) // shards
-    )
-    if needed + _LIBRARIES_BYTES > (limit := memory_limit_bytes()):
+
+    model_bytes = sum(manifest.rows.get(table.name, 0) * row_bytes(table) for table in spec.tables)
+    shard_bytes = model_bytes // shards
+    limit_bytes = memory_limit_bytes()
+    if shard_bytes + _LIBRARIES_BYTES > limit_bytes:
         raise SpecError(
-            f"shard {spec.shard} has {format_bytes(needed)} of rows, too much for a container or machine with "
-            f"{format_bytes(limit)}; give it more memory, or use more shards on a cluster"
+            f"shard {spec.shard} has {format_bytes(shard_bytes)} of rows, too much for a container or machine with "
+            f"{format_bytes(limit_bytes)}; give it more memory, or use more shards on a cluster"
         )
+
     location = store()
-    restoring = Restorer(location, CheckpointCatalog(location), _log_info, _MEMORY_BYTES)
-    [shard] = restoring.restore(manifest, [spec], shards, row_filter, on_progress)
+    restorer = Restorer(location, CheckpointCatalog(location), _log_info, _MEMORY_BYTES)
+    [shard] = restorer.restore(manifest, [spec], shards, row_filter, on_progress)
     return shard
 
 

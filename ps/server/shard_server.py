@@ -83,12 +83,14 @@ class ShardServer(ShardAccess):
         self._prepare = prepare
         self.process = uuid.uuid4().hex
         self._fingerprint = code_fingerprint()
+
         self._command_lock = FairLock()
         self._lock = threading.Lock()  # protects the held shard and the next four attributes
         self._term = 0
         self._replication: Replication | None = None
         self._followed: tuple[str, ShardSpec, int] | None = None
         self._last_rollback: tuple[int, RollbackResult] | None = None
+
         self._seal_requested_s = clock.monotonic_s()
         # Layers with their own pace wait for a coordinator, because only it can give all shards one version.
         self._unattended_layers: Layers | None = None
@@ -100,6 +102,7 @@ class ShardServer(ShardAccess):
             following = self._replication
         poll = None if held is None else held.poll()
         now_s = self._clock.monotonic_s()
+
         return ShardServerStatus(
             process=self.process,
             node=self._node,
@@ -141,10 +144,12 @@ class ShardServer(ShardAccess):
                 self._stop_following()
                 self._replace_shard(None)
                 self._share_bytes = share_bytes
+
             held = self._make_concurrent_shard(self._restore_shard(manifest, spec, shards), shards)
             with self._lock:
                 self._accept_term_locked(term)
                 self._replace_shard(held)
+
         trim_heap()  # release the memory used for loading
         return self.hello()
 
@@ -262,27 +267,34 @@ class ShardServer(ShardAccess):
         with self._command_lock:
             self._accept_term(term)
             held = self._require_loaded_shard("roll back")
-            if self._last_rollback is not None and self._last_rollback[0] == generation:
-                return self._last_rollback[1]
-            if not manifest.shards:
+            if self._last_rollback is not None:
+                last_generation, last_result = self._last_rollback
+                if last_generation == generation:  # the command is repeated
+                    return last_result
+            if not manifest.shards:  # only the offsets change
                 held.replace_positions(present.positions, manifest.positions, generation, epoch)
                 self._last_rollback = (generation, RollbackResult(0, 0))
                 return RollbackResult(0, 0)
+
             state = held.change_token_at(shard_chain(present, held.number).positions)
             crash_point("shard_rollback.compare")
-            found = Comparison(held, partial(self._restore_shard, manifest, held.spec, held.shards))
-            result = found.summary(self._limits.rollback_bytes)
+            comparison = Comparison(
+                held, partial(self._restore_shard, manifest, held.spec, held.shards)
+            )
+            result = comparison.summary(self._limits.rollback_bytes)
             # The coordinator cannot write a base snapshot from a shard without files.
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
                 return result
+
             crash_point("shard_rollback.load")
-            earlier = found.load_earlier_state()
+            earlier = comparison.load_earlier_state()
             result = replace(result, is_too_large=False)
             with self._lock:
                 self._accept_term_locked(term)
                 self._stop_following()
             trim_heap()  # release the memory used for loading
-            write = partial(found.apply, earlier, self._progress_hook("load"))
+
+            write = partial(comparison.apply, earlier, self._progress_hook("load"))
             crash_point("shard_rollback.apply")
             held.roll_back(earlier, write, generation, epoch, state)
             self._last_rollback = (generation, result)
@@ -290,9 +302,11 @@ class ShardServer(ShardAccess):
 
     def compare(self, manifest: Manifest) -> RollbackResult:
         held = self._get_shard("a rollback preview")
-        found = Comparison(held, partial(self._restore_shard, manifest, held.spec, held.shards))
+        comparison = Comparison(
+            held, partial(self._restore_shard, manifest, held.spec, held.shards)
+        )
         trim_heap()
-        return found.summary(self._limits.rollback_bytes)
+        return comparison.summary(self._limits.rollback_bytes)
 
     def tables(self) -> list[TableStatus]:
         return self._get_shard("its tables").call_under_lock(inspection.table_statuses)
@@ -354,13 +368,14 @@ class ShardServer(ShardAccess):
         self, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> None:
         held = self._held_shard
-        goes_on = (
+        keeps_copy = (
             held is not None and (held.spec, held.shards) == (spec, shards) and not held.was_leader
         )
+
         self._followed = (leader, spec, shards)
         self._replication = Replication(
             self._instance,
-            held if goes_on else None,
+            held if keeps_copy else None,
             lambda: self._connect(leader, spec.shard, shards),
             StandbyBootstrap(
                 self._store,
@@ -368,8 +383,8 @@ class ShardServer(ShardAccess):
                 self._prepare,
                 spec,
                 shards,
-                manifest=None if goes_on else manifest,
-                newest=goes_on,
+                manifest=None if keeps_copy else manifest,
+                newest=keeps_copy,
             ),
             self._install_standby,
             replaces=held is not None,
@@ -396,8 +411,8 @@ class ShardServer(ShardAccess):
             before.close()
 
     def _make_concurrent_shard(self, shard: Shard, shards: int) -> ConcurrentShard:
-        least = min(filter(None, (self._limits.rows_bytes, self._share_bytes)), default=None)
-        limits = replace(self._limits, rows_bytes=least)
+        rows_bytes = min(filter(None, (self._limits.rows_bytes, self._share_bytes)), default=None)
+        limits = replace(self._limits, rows_bytes=rows_bytes)
         return ConcurrentShard(self._instance, shard, shards, limits, self._progress_hook("seal"))
 
     def _restore_shard(

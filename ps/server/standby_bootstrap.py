@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 class StandbyBootstrap:
     """A builder of the initial state of a standby (a shard's backup copy). Methods raise PsError on failure.
 
+    hold: Wraps a shard for concurrent use, given the number of shards.
+    prepare: Compiles the shard's kernels.
     manifest: The checkpoint for the first attempt, or None to start empty. Retries use the newest checkpoint.
     newest: Whether the first attempt also uses the newest checkpoint.
     """
@@ -50,9 +52,12 @@ class StandbyBootstrap:
         """Build the standby shard from the pieces of a full snapshot of the leader."""
         shard = Shard(self.spec)
         for piece in pieces:
-            shard.reserve_rows(expected_row_counts(piece) if piece.base else {})
+            if piece.base:
+                shard.reserve_rows(expected_row_counts(piece))
             for name, rows in piece.tables.items():
                 shard.load(name, rows)
+
+        # The last piece holds the header (ps.block.pieces).
         shard.finish_restore(replace(piece, base=True))
         return self.hold(shard, self.shards)
 

@@ -30,13 +30,17 @@ class TurnOrder:
 
     def apply_in_turn(self, turn: Turn, apply: Callable[[], PushReceipt]) -> PushReceipt:
         """Call `apply` once the previous turn has ended, or return an early receipt after the turn's wait."""
+
+        def is_due() -> bool:
+            return not turn.after or turn.after in self._tokens
+
         with self._changed:
-            if not self._changed.wait_for(
-                lambda: not turn.after or turn.after in self._tokens, turn.wait_ms / 1_000
-            ):
+            if not self._changed.wait_for(is_due, turn.wait_ms / 1_000):
                 return PushReceipt(applied=False, is_early=True)
+
         receipt = apply()
-        if turn.token != turn.after:
+        ends_turn = turn.token != turn.after
+        if ends_turn:
             with self._changed:
                 self._tokens.appendleft(turn.token)
                 self._changed.notify_all()
@@ -60,28 +64,38 @@ class Meeting:
                 self._generation = arrival.generation
                 self._latest = {}
                 self._agreed = {}
-            known = self._latest.get(arrival.member)
-            is_new = known is None or known.attempt < arrival.attempt
+
+            previous = self._latest.get(arrival.member)
+            is_new = previous is None or previous.attempt < arrival.attempt
             if is_new and arrival.generation == self._generation:
                 self._latest[arrival.member] = arrival
                 if len(self._latest) == arrival.members and all(
-                    own.start is None or own is not self._agreed.get(member)
-                    for member, own in self._latest.items()
+                    map(self._is_ready, self._latest.values())
                 ):
                     self._agreed = dict(sorted(self._latest.items()))
                     self._changed.notify_all()
+
             return self._changed.wait_for(lambda: self._rotation_of(arrival), wait_s)
 
+    def _is_ready(self, arrival: Arrival) -> bool:
+        """Return whether a worker has finished, or has arrived again since the last rotation started."""
+        has_finished = arrival.start is None
+        return has_finished or arrival is not self._agreed.get(arrival.member)
+
     def _rotation_of(self, arrival: Arrival) -> Rotation | None:
-        present = [own for own in self._agreed.values() if own.start is not None]
-        if arrival not in present:
+        """Return the rotation that started with this arrival, if it is the latest one."""
+        agreed = self._agreed.values()
+        participants = [worker for worker in agreed if worker.start is not None]
+        if arrival not in participants:
             return None
+
+        offsets_differ = any(worker.start != arrival.start for worker in participants)
+        has_anyone_left = any(worker is not self._latest[worker.member] for worker in participants)
         return Rotation(
-            number=sum(own.attempt for own in self._agreed.values()),
-            rank=present.index(arrival),
-            workers=len(present),
-            is_over=any(
-                own.start != arrival.start or own is not self._latest[own.member] for own in present
-            ),
-            counted=max_positions(own.counted for own in self._agreed.values()),
+            # Each rotation needs a new attempt, so this sum identifies it.
+            number=sum(worker.attempt for worker in agreed),
+            rank=participants.index(arrival),
+            workers=len(participants),
+            is_over=offsets_differ or has_anyone_left,
+            counted=max_positions(worker.counted for worker in agreed),
         )

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 # The newest blocks are never merged, because another process may have saved up to any of them.
 _KEPT_APART = 8
-# A commit can succeed without its writer hearing so. The store's cursor may therefore be the end of any of
+# A commit can succeed although its response is lost. The store's cursor may therefore be the end of any of
 # the last few saves.
 _SAVES_REMEMBERED = 8
 
@@ -102,9 +102,8 @@ class UncommittedBlocks:
             self._split_at(after)
             number = self._count_blocks_up_to(after)
             if number:
-                self._begin = SealedBlock(
-                    self._blocks[number - 1].head, self._blocks[number - 1].rows
-                )
+                last_saved = self._blocks[number - 1]
+                self._begin = SealedBlock(last_saved.head, last_saved.rows)
                 del self._blocks[:number]
             return number is not None
 
@@ -119,17 +118,19 @@ class UncommittedBlocks:
         """
         with self._merge_lock:
             with self._lock:
-                number = self._count_blocks_up_to(after)
-                if number is None:
+                saved_count = self._count_blocks_up_to(after)
+                if saved_count is None:
                     raise BlockGapError(
                         self._begin.block.shard, after.epoch + 1, self._begin.block.epoch + 1
                     )
-                before = self._blocks[number - 1] if number else self._begin
-                ends = [entry.block.epoch for entry in self._blocks]
-                last = ends.index(upto) + 1 if upto in ends else None
-                blocks = self._blocks[number : _count_resumable(self._blocks[:last])]
+
+                before = self._blocks[saved_count - 1] if saved_count else self._begin
+                epochs = [entry.block.epoch for entry in self._blocks]
+                end = epochs.index(upto) + 1 if upto in epochs else None
+                blocks = self._blocks[saved_count : _count_resumable(self._blocks[:end])]
                 if blocks:
                     self._saves.append(blocks[-1].block.cursor)
+
             taken = []
             for run in self._runs_between_saves(blocks):
                 if any(entry.merging for entry in run):
@@ -150,9 +151,10 @@ class UncommittedBlocks:
         """Return whether the unmerged model updates are numerous or large enough to need merging."""
         with self._lock:
             size = sum(block_bytes(sealed.block) for sealed in self._blocks)
-            return len(self._blocks) > max(self._max_blocks, 2 * _KEPT_APART) or (
-                size > self._max_bytes and len(self._blocks) > _KEPT_APART + 1
-            )
+            count = len(self._blocks)
+        are_too_many = count > max(self._max_blocks, 2 * _KEPT_APART)
+        can_merge = count > _KEPT_APART + 1
+        return are_too_many or (size > self._max_bytes and can_merge)
 
     def merge(self) -> None:
         """Merge consecutive older model updates to save memory, but never across a checkpoint boundary."""
@@ -160,10 +162,10 @@ class UncommittedBlocks:
             return  # publishing must not wait for a save
         try:
             # The next save may have to end at the last update with layers.
-            older, end = self._blocks[:-_KEPT_APART], _count_resumable(self._blocks[:])
-            for run in self._runs_between_saves(older[:end]) + self._runs_between_saves(
-                older[end:]
-            ):
+            older = self._blocks[:-_KEPT_APART]
+            end = _count_resumable(self._blocks[:])
+            runs = self._runs_between_saves(older[:end]) + self._runs_between_saves(older[end:])
+            for run in runs:
                 if len(run) > 1:
                     self._replace_run(run, self._merge_run(run))
         finally:

@@ -37,8 +37,9 @@ def warm_up(spec: ShardSpec) -> None:
 def _warm_up_kernels(spec: ShardSpec) -> None:
     leader = Shard(spec)
     standby = Shard(spec)
-    late = Shard(spec)
+    restored = Shard(spec)
     fids = {table.name: synthetic_fids(table) for table in spec.tables}
+
     blocks = []
     for step in range(2):  # the first step creates rows, the second updates them
         leader.push(_synthetic_push(leader, step, fids))
@@ -48,11 +49,13 @@ def _warm_up_kernels(spec: ShardSpec) -> None:
         standby.apply(blocks[-1])
     merge_blocks(blocks)
     warm_up_compensation()
-    late.apply(leader.export(sealed_us=0))
-    late.expire(now_s=0, budget_rows=1)
+
+    # Compile the kernels of a restore, of expiry and of a rollback.
+    restored.apply(leader.export(sealed_us=0))
+    restored.expire(now_s=0, budget_rows=1)
     for name, rows in blocks[0].tables.items():
-        compare_table(late.table(name), rows)
-        late.table(name).remove(rows.fids[late.table(name).contains(rows.fids)])
+        compare_table(restored.table(name), rows)
+        restored.table(name).remove(rows.fids[restored.table(name).contains(rows.fids)])
 
 
 def synthetic_fids(table: TableSpec) -> U64:
@@ -66,22 +69,24 @@ def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     rows = {}
     state = {}
     for table in shard.spec.tables:
-        own = fids[table.name]
-        zeros = np.zeros((own.size, table.update_width), np.float32)
+        table_fids = fids[table.name]
+        zeros = np.zeros((table_fids.size, table.update_width), np.float32)
         if table.is_state_table:
-            state[table.name] = StateUpdate(own, zeros)
+            state[table.name] = StateUpdate(table_fids, zeros)
         else:
-            rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
-        if table.update_rule_id == "kalman":
-            whole = np.ones((own.size, table.width + table.state_width), np.float32)
-            trained = replace(rows[table.name], grads=whole, projections=zeros[:, 0])
+            rows[table.name] = RowGradients(table_fids, zeros, np.ones(table_fids.size, np.uint32))
+        if table.update_rule_id == "kalman":  # a working copy pushes such rows with their state
+            with_state = np.ones((table_fids.size, table.width + table.state_width), np.float32)
+            trained = replace(rows[table.name], grads=with_state, projections=zeros[:, 0])
             rows[table.name + WITH_STATE] = trained
+
     dense = {name: np.zeros_like(value) for name, value in shard.pull_dense().items()}
     for variable in shard.spec.dense:
         if isinstance(variable.optimizer, SampleMerger):
             dense[variable.name] = np.ones(
                 (variable.optimizer.sample_row_count(variable.shape), _ROWS), np.float32
             )
+
     return Push(
         (Span("warm-up", step, step + 1),),
         event_ts_us=0,

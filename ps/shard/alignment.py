@@ -18,13 +18,16 @@ from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 # quickly, so it needs fresh gradients; a mature one tolerates a full batch from every worker.
 _WINDOW_SHARE = 1 / 1_024
 # The first steps of a new model are so large that even one batch in flight makes it oscillate.
-_FIRST_WINDOW, _FIRST_SHARE = 64, 1 / 8
+# So the examples in flight are limited to this number, or to this share of the records trained on if that is more.
+_FIRST_WINDOW = 64
+_FIRST_SHARE = 1 / 8
 # Statistics lack the other workers' events of the same window. So a window ends after 30 minutes, once it has _FIRST_WINDOW examples.
 _LONGEST_TICKS = 1_800 // TICK_S
 # Smaller batches cost more in calls than they gain in freshness.
 _SMALLEST_BATCH = 8
 # Counts are reported at powers of two, so the true count is on average this much higher.
 _UNREPORTED = 1.4
+# The weight of the newest window in the moving average `spread_s`.
 _SPREAD_RATE = 1 / 64
 
 State = Literal["waiting", "read", "idle"]
@@ -95,11 +98,12 @@ class _WorkerState:
     """The aligner's record of one worker. `is_skipped` means that other workers no longer wait for it."""
 
     partitions: set[str]
-    since_s: float
+    last_report_s: float
     state: Literal["waiting", "working", "idle"] = "working"
     report: Report | None = None
     # Granted, and not yet fetched by the worker.
     window: Window | None = None
+    # Whether the worker has yet to read its statistics, before which no worker may push.
     must_read: bool = False
     is_skipped: bool = False
     waiting_since_s: float = 0.0
@@ -108,6 +112,10 @@ class _WorkerState:
     def tick(self) -> int | None:
         """The event time of the worker's next record in two-second ticks, as last reported."""
         return None if self.report is None else self.report.ticks[0]
+
+    @property
+    def is_live(self) -> bool:
+        return self.report is not None and self.report.is_live
 
 
 @dataclass(slots=True)
@@ -144,7 +152,8 @@ class Aligner:
         if reader is None:
             # Its partitions have other owners, and the shards will reject its pushes.
             return Window(report.ticks[0] if report.ticks else 0, is_behind=True)
-        reader.since_s = now_s
+
+        reader.last_report_s = now_s
         if report.state == "waiting":
             self._request_window(reader, report, now_s)
         else:
@@ -154,13 +163,16 @@ class Aligner:
             reader.window = None
             reader.is_skipped = False
         self._advance_window(now_s, records)
+
         window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
         if report.state == "waiting":
             window = reader.window
             reader.window = None
-            window = window and self._grant_window(window, report, records)
+            if window is not None:
+                window = self._grant_window(window, report, records)
         elif report.state == "read" and not reader.is_skipped and self._is_any_worker_reading():
             window = None
+
         if window is None and self._blocked_s is None:
             self._blocked_s = now_s
         return window
@@ -174,7 +186,9 @@ class Aligner:
         # Readers in different passes over the stream are not compared.
         spread_s = (foremost - slowest) * TICK_S if foremost - slowest <= MOST_TICK else 0
         self.spread_s += _SPREAD_RATE * (spread_s - self.spread_s)
-        self.batches_behind += window.is_behind and self._rules.drift_ticks is None
+        if window.is_behind and self._rules.drift_ticks is None:
+            self.batches_behind += 1
+
         size = self._rules.batch_size
         if window.has_barrier or size is None:
             return window
@@ -198,23 +212,27 @@ class Aligner:
             )
         self._rules = member
         self._blocked_s = None
-        new = _WorkerState(set(member.partitions), now_s)
+
+        # A partition belongs to the worker with the highest fencing token, which is the first part of its key.
+        joining = _WorkerState(set(member.partitions), now_s)
         for other_key, other in list(self._readers.items()):
             if other_key[0] > key[0]:
-                new.partitions -= other.partitions
+                joining.partitions -= other.partitions
             elif not other.partitions.isdisjoint(member.partitions):
                 other.partitions -= set(member.partitions)
-                new.is_skipped |= other.is_skipped
+                joining.is_skipped |= other.is_skipped
                 if not other.partitions:
                     del self._readers[other_key]
-        if new.partitions:
-            self._readers[key] = new
+        if joining.partitions:
+            self._readers[key] = joining
+
         if self._window.end < 0:
             self._awaited_partitions = member.partitions_in_job
 
     def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
         if reader.window is not None and reader.report == report:
             return
+
         tick = report.ticks[0]
         window = self._window
         if reader.state == "idle":
@@ -227,6 +245,7 @@ class Aligner:
         reader.must_read = False
         reader.is_skipped &= tick < self._horizon
         reader.state = "waiting"
+
         is_within = self._begin <= tick <= window.end and not window.has_barrier
         if reader.is_skipped:
             reader.window = Window(self._horizon - 1, is_behind=True)
@@ -239,59 +258,68 @@ class Aligner:
         """Skip workers that have timed out, and open the next time window if all others are ready."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         timeout_s = self._rules.timeout_s
-        readers = [reader for reader in self._readers.values() if not reader.is_skipped]
-        waiting = [reader for reader in readers if reader.state == "waiting"]
-        live = [reader for reader in waiting if reader.report is not None and reader.report.is_live]
-        first = min(live, key=lambda reader: reader.waiting_since_s, default=None)
-        is_urgent = first is not None and now_s - first.waiting_since_s > timeout_s
         is_overdue = self._blocked_s is not None and now_s - self._blocked_s > timeout_s
-        for reader in readers:
-            is_silent = is_overdue and reader.state != "idle" and now_s - reader.since_s > timeout_s
-            if is_silent or (is_urgent and _is_behind_in_event_time(reader, first)):
-                reader.is_skipped = True
-                reader.must_read = False
-                self.version += 1
+        self._skip_slow_workers(now_s, timeout_s, is_overdue=is_overdue)
+
         if self._is_any_worker_reading():
             return
         if self._window.has_barrier and self._horizon < self._window.end:
+            # All workers have read their statistics, so they may push.
             self._horizon = self._window.end
             self._blocked_s = None
             self.version += 1
-        waiting = [reader for reader in waiting if not reader.is_skipped]
-        if not waiting or any(
-            reader.state == "working" and not reader.is_skipped for reader in readers
-        ):
+
+        awaited = self._awaited_workers()
+        waiting = [reader for reader in awaited if reader.state == "waiting"]
+        is_anyone_working = any(reader.state == "working" for reader in awaited)
+        if is_anyone_working or not waiting:
             return
-        joined = sum(len(reader.partitions) for reader in self._readers.values())
-        if joined >= self._awaited_partitions or is_overdue:
+
+        joined_partitions = sum(len(reader.partitions) for reader in self._readers.values())
+        if joined_partitions >= self._awaited_partitions or is_overdue:
             self._open_window(waiting, self._rules, records)
+
+    def _awaited_workers(self) -> list[_WorkerState]:
+        return [reader for reader in self._readers.values() if not reader.is_skipped]
+
+    def _skip_slow_workers(self, now_s: float, timeout_s: float, *, is_overdue: bool) -> None:
+        """Stop waiting for workers that no longer report, or that hold up a live stream for too long.
+
+        is_overdue: Whether any worker has been blocked for longer than the timeout.
+        """
+        awaited = self._awaited_workers()
+        live = [reader for reader in awaited if reader.state == "waiting" and reader.is_live]
+        longest_waiter = min(live, key=lambda reader: reader.waiting_since_s, default=None)
+        is_urgent = (
+            longest_waiter is not None and now_s - longest_waiter.waiting_since_s > timeout_s
+        )
+
+        for reader in awaited:
+            is_silent = reader.state != "idle" and now_s - reader.last_report_s > timeout_s
+            delays_live_stream = is_urgent and _is_behind_in_event_time(reader, longest_waiter)
+            if (is_overdue and is_silent) or delays_live_stream:
+                reader.is_skipped = True
+                reader.must_read = False
+                self.version += 1
 
     def _open_window(self, waiting: list[_WorkerState], rules: Membership, records: int) -> None:
         reports = [reader.report for reader in waiting if reader.report is not None]
         begin = min(report.ticks[0] for report in reports)
-        end = min(report.fits_until for report in reports)
-        if rules.batch_size is not None:
-            end = min(
-                end,
-                _estimate_window_end_tick(
-                    reports, _in_flight_budget(rules.batch_size, records, len(reports))
-                ),
-            )
-        if rules.drift_ticks is None:
-            end = min(
-                end, max(begin + _LONGEST_TICKS, _estimate_window_end_tick(reports, _FIRST_WINDOW))
-            )
-        end = max(end, begin + (rules.drift_ticks or 0))
+        end = _choose_window_end(begin, reports, rules, records)
         has_barrier = rules.drift_ticks is None and end > begin
-        self._begin, self._window = begin, Window(end, has_barrier=has_barrier)
+
+        self._begin = begin
+        self._window = Window(end, has_barrier=has_barrier)
         self._awaited_partitions = 0
         self._blocked_s = None
+
         for reader in waiting:
             if reader.tick is not None and reader.tick <= end:
                 is_behind = self._is_behind(reader.tick)
                 reader.window = Window(end, has_barrier=has_barrier, is_behind=is_behind)
                 reader.state = "working"
                 reader.must_read = has_barrier
+
         if not has_barrier:
             self._horizon = max(self._horizon, end)
         self.version += 1
@@ -308,6 +336,21 @@ class Aligner:
             for reader in self._readers.values()
             if not reader.is_skipped
         )
+
+
+def _choose_window_end(begin: int, reports: list[Report], rules: Membership, records: int) -> int:
+    """Return the last tick of a window, so that each worker has one batch and all stay within their budget."""
+    end = min(report.fits_until for report in reports)
+    if rules.batch_size is not None:
+        budget = _in_flight_budget(rules.batch_size, records, len(reports))
+        end = min(end, _estimate_window_end_tick(reports, budget))
+
+    if rules.drift_ticks is None:
+        limit_for_statistics = max(
+            begin + _LONGEST_TICKS, _estimate_window_end_tick(reports, _FIRST_WINDOW)
+        )
+        end = min(end, limit_for_statistics)
+    return max(end, begin + (rules.drift_ticks or 0))
 
 
 def batch_size_share(batch_size: int, records: int, workers: int) -> int:
@@ -332,11 +375,13 @@ def _is_behind_in_event_time(reader: _WorkerState, waiting: _WorkerState | None)
 def _estimate_window_end_tick(reports: list[Report], examples: float) -> int:
     """Estimate the event time, in ticks, up to which the workers together have this many examples."""
     ticks = np.concatenate([report.ticks for report in reports])
-    more = np.concatenate(
+    # A worker reports its 1st, 2nd, 4th, 8th, ... example, so its ticks add 1, 1, 2, 4, ... examples.
+    added_examples = np.concatenate(
         [2.0 ** np.arange(-1, len(report.ticks) - 1).clip(0) for report in reports]
     )
+
     order = np.argsort(ticks, kind="stable")
-    at = np.searchsorted(np.cumsum(more[order]) * _UNREPORTED, examples)
-    return (
-        int(ticks[order[at]]) if at < len(order) else max(report.fits_until for report in reports)
-    )
+    position = np.searchsorted(np.cumsum(added_examples[order]) * _UNREPORTED, examples)
+    if position < len(order):
+        return int(ticks[order[position]])
+    return max(report.fits_until for report in reports)

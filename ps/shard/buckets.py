@@ -49,8 +49,8 @@ def even_shard_map(shards: int) -> U16:
 
 def dense_owner_shard(key: str, shard_map: U16) -> int:
     """Return the shard that holds a dense variable, or a slice of one."""
-    found = parse_slice_key(key)
-    return int(shard_map[dense_name_bucket(key)]) if found is None else found.shard
+    piece = parse_slice_key(key)
+    return int(shard_map[dense_name_bucket(key)]) if piece is None else piece.shard
 
 
 def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
@@ -63,7 +63,10 @@ def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
     for variable in whole.dense:
         for piece in _slice_dense_spec(variable, shards):
             dense[dense_owner_shard(piece.key, shard_map)].append(piece)
-    return tuple(replace(whole, dense=tuple(own), shard=number) for number, own in enumerate(dense))
+    return tuple(
+        replace(whole, dense=tuple(variables), shard=number)
+        for number, variables in enumerate(dense)
+    )
 
 
 def _slice_dense_spec(variable: DenseSpec, shards: int) -> Iterator[DenseSpec]:

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 def row_dot_products(grads: F32, rows: F32) -> F32:
     """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
-    found = np.empty(len(grads), np.float32)
+    products = np.empty(len(grads), np.float32)
     flat = as_kernel_input(rows).reshape(grads.size)
-    write_dot_products(as_kernel_input(grads).ravel(), flat, grads.shape[1], found)
-    return found
+    write_dot_products(as_kernel_input(grads).ravel(), flat, grads.shape[1], products)
+    return products
 
 
 def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
@@ -34,7 +34,8 @@ def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> 
     rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
     fields: The number of embeddings per example. All are assumed to have shifted the logit equally.
     """
-    if (pulled := gradients.projections) is None:
+    pulled = gradients.projections
+    if pulled is None:
         return gradients
     grads = as_kernel_input(gradients.grads)
     counts = as_kernel_input(gradients.counts)

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
 
 # The prefixes of the state tables that only top-k retrieval reads (model.recommender.retrieval_logs). They are no part of the model.
-HAD, DRAWN = "@had", "@drawn"
+HAD = "@had"
+DRAWN = "@drawn"
 # The prefix of the dense variables of model.labeling.outliers.
 EXTREMES = "labels.extremes"
 
@@ -30,6 +31,7 @@ def shard_digest(base: Block) -> str:
             _digest_rows(digest, name, rows)
         if name in base.filters:
             _digest_filter(digest, base.filters[name])
+
     for name, variable in sorted(base.dense.items()):
         if name.startswith(EXTREMES) and not variable.weights.any():
             continue  # an earlier release's store gets it empty, and keeps the digest
@@ -38,6 +40,7 @@ def shard_digest(base: Block) -> str:
         # A migration adds only empty sketches (ps.store.changes.migration), and keeps the digest.
         if name != QUANTILES or variable.state.any():
             digest.update(variable.state.tobytes())
+
     digest.update(repr(sum(base.positions.values())).encode())
     digest.update(repr(base.event_ts_us).encode())
     return digest.hexdigest()
@@ -46,14 +49,14 @@ def shard_digest(base: Block) -> str:
 def _digest_rows(digest: xxhash.xxh3_128, name: str, rows: TableDelta) -> None:
     order = np.argsort(rows.fids)
     digest.update(name.encode())
-    weights, orders = np.hsplit(
+    weights, sort_keys = np.hsplit(
         rows.weights, [width_without_sort_keys(name, rows.weights.shape[1])]
     )
     for array in (rows.fids, rows.last_seen_s, weights, rows.state):
         digest.update(array[order].tobytes())
     # A migration adds only zeros (ps.store.changes.migration), and keeps the digest.
-    if orders.view(np.uint32).any():
-        digest.update(orders[order].tobytes())
+    if sort_keys.view(np.uint32).any():
+        digest.update(sort_keys[order].tobytes())
 
 
 def _digest_filter(digest: xxhash.xxh3_128, change: FilterDelta) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Span
     from trilith.ps.table import Table, TableSpec
     from trilith.ps.table.budget import MemoryBudget
-    from trilith.ps.table.examples import Lent
+    from trilith.ps.table.examples import DenseKernelArgs
 
 # The rows to scan for expiry for each single example.
 _SCANNED_ROWS = 64
@@ -38,7 +38,13 @@ class TrainedRows(Protocol):
     spec: TableSpec
 
     def train_examples(
-        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+        self,
+        examples: ExamplePush,
+        variable: DenseKernelArgs,
+        kalman_state: KalmanState,
+        *,
+        now_s: int,
+        salt: int,
     ) -> F32: ...
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None: ...
@@ -94,7 +100,7 @@ def train_on_examples(
     """
     check_examples(table.spec, examples)
     vectors = None if examples.vectors is None else examples.vectors.grads
-    for name, given in (
+    for name, array in (
         ("dense inputs", examples.inputs),
         ("labels", examples.labels),
         ("values", examples.values),
@@ -102,18 +108,23 @@ def train_on_examples(
         ("logits", examples.logits),
         (f"table {examples.table!r}", vectors),
     ):
-        if given is not None:
-            check_gradient(name, given)
+        if array is not None:
+            check_gradient(name, array)
+
     dense.check(examples.statistics)
     variable = dense.kernel_args(examples.dense)
-    if examples.inputs.shape != (examples.labels.size, variable[0].size - 1):
+    dense_spec, _, _ = variable
+    input_count = dense_spec.size - 1  # the first weight is the bias
+    if examples.inputs.shape != (examples.labels.size, input_count):
         raise ShapeError(
             f"the dense inputs have shape {list(examples.inputs.shape)}, but dense variable "
-            f"{examples.dense!r} expects {examples.labels.size} x {variable[0].size - 1}"
+            f"{examples.dense!r} expects {examples.labels.size} x {input_count}"
         )
-    filtered = isinstance(table.spec.optimizer, Kalman)
-    beside = _read_kalman_state(dense, examples) if filtered else NO_KALMAN_STATE
-    probabilities = table.train_examples(examples, variable, beside, now_s=now_s, salt=salt)
+
+    is_kalman = isinstance(table.spec.optimizer, Kalman)
+    kalman_state = _read_kalman_state(dense, examples) if is_kalman else NO_KALMAN_STATE
+    probabilities = table.train_examples(examples, variable, kalman_state, now_s=now_s, salt=salt)
+
     if examples.vectors is not None:
         table.update(examples.vectors, now_s=now_s)
     dense.apply(examples.statistics, examples.origin, version)
@@ -176,19 +187,22 @@ class ShardSteps:
     def finish(self, span: Span) -> None:
         """Record the offsets of the examples, and free expired rows."""
         count = span.end - span.begin
+        # train_one() has counted the records, and advance() counts them again.
         self._progress.records -= count
-        self._progress.advance((span,), 0, 0, None)
+        self._progress.advance((span,), generation=0, event_ts_us=0, ingest_us=None)
         self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
 
 
 def _read_kalman_state(dense: DenseStore, examples: ExamplePush) -> KalmanState:
     """Return the Kalman filter state that is kept in dense variables. Raises ShapeError if it is incomplete."""
     fields = examples.fields
-    gains = dense.kernel_args(GAINS)[1][2:]  # the first gain belongs to no field
+    _, all_gains, _ = dense.kernel_args(GAINS)
+    gains = all_gains[2:]  # a gain has two values, and the first gain belongs to no field
     if gains.size != 2 * fields:
         raise ShapeError(
             f"the examples have {fields} fields, but dense variable {GAINS!r} has {gains.size // 2}"
         )
+
     if examples.known not in dense:
         if examples.loss >= WEIGHTED_LOGISTIC:
             raise ShapeError(
@@ -196,4 +210,4 @@ def _read_kalman_state(dense: DenseStore, examples: ExamplePush) -> KalmanState:
             )
         return NO_KALMAN_STATE._replace(gains=gains)
     _, words, hyper = dense.kernel_args(examples.known)
-    return KalmanState(words, gains, float(hyper[1]))
+    return KalmanState(base_rate=words, gains=gains, horizon=float(hyper[1]))

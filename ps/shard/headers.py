@@ -51,8 +51,8 @@ def collect_filter_deltas(
     tables: Tables, take: Callable[[AdmissionFilter], FilterDelta | None]
 ) -> dict[str, FilterDelta]:
     """Call `take` on each table's admission filter, and return the results that are not None, by table."""
-    found = {name: take(table.admission) for name, table in sorted(tables.items())}
-    return {name: change for name, change in found.items() if change is not None}
+    deltas = {name: take(table.admission) for name, table in sorted(tables.items())}
+    return {name: change for name, change in deltas.items() if change is not None}
 
 
 def check_block_ownership(spec: ShardSpec, block: Block) -> None:
@@ -75,16 +75,18 @@ def is_next_block(block: Block, progress: Progress, tables: Tables) -> bool:
             f"rejected a model update from a replaced shard leader (generation {block.generation}); "
             f"this reader already follows the newer leader of generation {progress.generation}"
         )
-    same = block.generation == progress.generation
-    if block.epoch <= progress.epoch and same:
+
+    has_same_leader = block.generation == progress.generation
+    if block.epoch <= progress.epoch and has_same_leader:
         return False
+
     if block.base:
         if any(len(table) for table in tables.values()):
             raise SpecError(
                 "a base snapshot can be applied only to an empty shard; create a new shard"
             )
     elif block.previous_cursor != progress.cursor and progress.epoch > 0:
-        if not same:
+        if not has_same_leader:
             # A restored shard may be behind its reader, so the reader needs a full base block.
             raise ForeignBlockError(
                 f"a model update from leader generation {block.generation} follows version "
@@ -105,6 +107,7 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
         tables[name].admission.apply(change, replace=block.base)
     for name, counter in block.counters.items():
         tables[name].restore_counters(counter)
+
     progress.update_from_block(block)
     now_s = progress.now_s(block.event_ts_us)
     for table in tables.values():
@@ -115,11 +118,12 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
 def check_weights_finite(spec: ShardSpec, block: Block) -> Block:
     """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
     trained = {table.name for table in spec.tables if not table.is_state_table}
-    found = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]
+    embeddings = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]
     dense = {name: delta.weights for name, delta in block.dense.items()}
     if block.served is not None:
         dense |= block.served.weights
-    for name, weights in (*found, *dense.items()):
+
+    for name, weights in (*embeddings, *dense.items()):
         if not np.isfinite(weights).all():
             raise NonFiniteWeightsError(
                 f"training diverged: {name!r} has NaN or infinite weights, so the model cannot be saved "

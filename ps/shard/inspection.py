@@ -75,32 +75,34 @@ def slot_settings(policy: SlotPolicy) -> str:
 def _matching_tables(shard: Shard, slot: int, table: str | None) -> list[TableSpec]:
     specs = shard.spec.tables
     if table is not None:
-        found = [spec for spec in specs if spec.name == table]
-        if not found:
+        matches = [spec for spec in specs if spec.name == table]
+        if not matches:
             raise UnknownTableError(table, sorted(spec.name for spec in specs))
-        return found
+        return matches
+
     specs = tuple(spec for spec in specs if not spec.is_state_table)
-    found = [spec for spec in specs if any(policy.slot == slot for policy in spec.slots)]
-    if not found:
-        known = sorted({policy.slot for spec in specs for policy in spec.slots})
+    matches = [spec for spec in specs if any(policy.slot == slot for policy in spec.slots)]
+    if not matches:
+        slots = sorted({policy.slot for spec in specs for policy in spec.slots})
         raise SpecError(
-            f"no table has slot {slot}; known slots: {', '.join(map(str, known)) or 'none'}"
+            f"no table has slot {slot}; known slots: {', '.join(map(str, slots)) or 'none'}"
         )
-    return found
+    return matches
 
 
 def _table_status(spec: TableSpec, shard: Shard) -> TableStatus:
     stats = shard.table(spec.name).stats()
     settings = {policy.slot: slot_settings(policy) for policy in spec.slots}
-    initializer = spec.initializer
+    initializer: str = spec.initializer.kind
+    if initializer != "zeros":
+        initializer += f" {spec.initializer.scale:g}"
+
     return TableStatus(
         name=spec.name,
         width=spec.width,
         state_width=spec.state_width,
         optimizer=describe_optimizer(spec.rule),
-        initializer=initializer.kind
-        if initializer.kind == "zeros"
-        else f"{initializer.kind} {initializer.scale:g}",
+        initializer=initializer,
         row_bytes=row_layout(spec.width, spec.state_width).stride * _WORD_BYTES,
         rows_by_shard=[stats.rows],
         capacity_rows=spec.capacity_rows,
@@ -120,6 +122,7 @@ def _inspect_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
     slot = fid >> _SLOT_BITS
     policy = _find_slot_policy(spec, slot)
     ttl_s = None if policy is None else policy.ttl_s
+
     return InspectedRow(
         table=spec.name,
         fid=fid,
@@ -148,10 +151,13 @@ def _lookup_id_name(shard: Shard, fid: int) -> str | None:
 
 def _describe_counters(shard: Shard, fid: int) -> str | None:
     for spec in shard.spec.tables:
-        if isinstance(spec.rule, WindowedCounters) and (row := shard.table(spec.name).inspect(fid)):
+        if not isinstance(spec.rule, WindowedCounters):
+            continue
+        row = shard.table(spec.name).inspect(fid)
+        if row is not None:
             now_s = shard.stats().event_ts_us // 1_000_000
-            found = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
-            return found.describe_row(0, now_s)
+            counters = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
+            return counters.describe_row(0, now_s)
     return None
 
 
@@ -159,22 +165,22 @@ def _inspect_table_slot(
     shard: Shard, spec: TableSpec, slot: int, rows: int, order: RowOrder
 ) -> InspectedSlot:
     policy = _find_slot_policy(spec, slot)
+    settings = "default settings" if policy is None else slot_settings(policy)
+
     stored = shard.table(spec.name).export()
-    here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
-    seen_s = stored.last_seen_s[here]
-    first = stored.fids[top_row_indexes(stored, here, order, rows)].tolist() if here.size else []
-    examples = [_inspect_row(shard, spec, fid) for fid in first]
+    in_slot = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
+    seen_s = stored.last_seen_s[in_slot]
+    top_fids = (
+        stored.fids[top_row_indexes(stored, in_slot, order, rows)].tolist() if in_slot.size else []
+    )
+    examples = [_inspect_row(shard, spec, fid) for fid in top_fids]
     return InspectedSlot(
         table=spec.name,
         slot=slot,
-        settings=prefix_feature_names(
-            shard.spec.features,
-            spec.name,
-            {slot: "default settings" if policy is None else slot_settings(policy)},
-        )[slot],
-        rows=here.size,
-        oldest_seen_s=int(seen_s.min()) if here.size else None,
-        newest_seen_s=int(seen_s.max()) if here.size else None,
+        settings=prefix_feature_names(shard.spec.features, spec.name, {slot: settings})[slot],
+        rows=in_slot.size,
+        oldest_seen_s=int(seen_s.min()) if in_slot.size else None,
+        newest_seen_s=int(seen_s.max()) if in_slot.size else None,
         examples=sorted(examples, key=lambda row: row_sort_key(row, order))[:rows],
     )
 

@@ -30,7 +30,9 @@ class Layers(Flag):
 
 def layer_bytes(specs: Sequence[ShardSpec]) -> int:
     """Return the size of a model's dense weights."""
-    return 4 * sum({dense.name: dense.size for spec in specs for dense in spec.dense}.values())
+    # A sliced variable appears in every shard with its full size, so each name counts once.
+    floats_by_name = {dense.name: dense.size for spec in specs for dense in spec.dense}
+    return 4 * sum(floats_by_name.values())
 
 
 def has_large_layers(specs: Sequence[ShardSpec]) -> bool:

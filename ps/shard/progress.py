@@ -63,8 +63,9 @@ class Progress:
             owner = self.owners.get(span.partition, generation)
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
+
         is_next = [*map(self._is_next_offset_range, spans)]
-        if True in is_next and False in is_next:
+        if any(is_next) and not all(is_next):
             repeated = spans[is_next.index(False)]
             raise PositionGapError(
                 repeated.partition,
@@ -72,7 +73,7 @@ class Progress:
                 repeated.begin,
                 repeated.end,
             )
-        return True not in is_next
+        return not any(is_next)
 
     def _is_next_offset_range(self, span: Span) -> bool:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
@@ -109,7 +110,10 @@ class Progress:
                 f"cannot publish model version {epoch}: it must be higher than version {before.epoch}"
             )
         self.epoch = before.epoch + 1 if epoch is None else epoch
-        return self.follows or (before if self.epoch > before.epoch + 1 else None)
+        if self.follows is not None:
+            return self.follows
+        skips_versions = self.epoch > before.epoch + 1
+        return before if skips_versions else None
 
     def update_from_block(self, block: Block) -> None:
         """Copy the training progress from a model update that the shard's leader published."""

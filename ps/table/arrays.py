@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 
 _WORD_BYTES = 4
 # NumPy would convert a scalar type to a dtype at every use.
-UINT64, UINT32, FLOAT32 = np.dtype(np.uint64), np.dtype(np.uint32), np.dtype(np.float32)
+UINT64 = np.dtype(np.uint64)
+UINT32 = np.dtype(np.uint32)
+FLOAT32 = np.dtype(np.float32)
 
 
 def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
@@ -29,11 +31,16 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
     rows_memory = reserve_memory(capacity_rows * stride * _WORD_BYTES)
     index_bytes, stash_at = index.index_bytes(capacity_rows)
     index_memory = reserve_memory(index_bytes)
+
     counters: I64 = np.zeros(index.COUNTERS, dtype=np.int64)
     counters[index.N_LINES] = index.FIRST_LINES
     counters[index.LOW_MASK] = index.FIRST_LINES - 1
     counters[index.STASH_AT] = stash_at
     counters[index.FREE_HEAD] = -1
+
+    # `touched` has one bit for each row, and `cut` has CUT_WIDTH 8-byte words for every 64 rows.
+    touched_bytes = capacity_rows // 8 + 8
+    cut_bytes = (capacity_rows // 64 + 1) * 8 * CUT_WIDTH
     return TableArrays(
         words=rows_memory.view(np.float32),
         meta=rows_memory.view(np.uint32),
@@ -41,10 +48,8 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
         tags=index_memory.view(np.uint16),
         rows=index_memory.view(np.uint32),
         counters=counters,
-        touched=reserve_memory(capacity_rows // 8 + 8, huge_pages=False).view(np.uint64),
-        cut=reserve_memory((capacity_rows // 64 + 1) * 8 * CUT_WIDTH, huge_pages=False).view(
-            np.uint64
-        ),
+        touched=reserve_memory(touched_bytes, huge_pages=False).view(np.uint64),
+        cut=reserve_memory(cut_bytes, huge_pages=False).view(np.uint64),
         out_fids=np.empty(0, dtype=np.uint64),
         out_seen_s=np.empty(0, dtype=np.uint32),
         out_weights=np.empty(0, dtype=np.float32),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.merge_rules import AttachToEmbedding
+from trilith.ps.merge_rules import AttachToEmbedding, MergeRule
 from trilith.ps.table.memory import row_bytes
 
 if TYPE_CHECKING:
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from trilith.ps.table.table import Table
 
 # In a full shard, a small table may still grow to this share of the limit.
-_SMALL_TABLE = 0.01
+_SMALL_TABLE_SHARE = 0.01
 # A shard is also full if a table has used this share of its address space. The rest is for the last push.
-_USABLE = 0.9
+_USABLE_ADDRESS_SHARE = 0.9
 
 
 class MemoryBudget:
@@ -25,10 +25,10 @@ class MemoryBudget:
         self.limit_bytes = limit_bytes
         self._evicts = evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
+        # Each table's row limit. It is empty until the shard is full.
         self._max_rows: dict[Table, int] = {}
-        capped = [t for t in self._row_bytes if getattr(t.spec.rule, "is_capped", False)]
         self._evictable_rows = [
-            t.rows for t in self._row_bytes if t in capped or self._may_evict(t)
+            table.rows for table in self._row_bytes if _is_capped(table) or self._may_evict(table)
         ]
 
     @property
@@ -36,13 +36,17 @@ class MemoryBudget:
         """The share of the limit in use. Freed rows count, because only their own table can reuse them."""
         if self.limit_bytes is None:
             return 0.0
-        total = 0
-        addresses = 0.0
-        for table, size in self._row_bytes.items():
-            total += (used := table.rows.used_rows) * size
+
+        used_bytes = 0
+        address_share = 0.0
+        for table, bytes_per_row in self._row_bytes.items():
+            used_rows = table.rows.used_rows
+            used_bytes += used_rows * bytes_per_row
             if table.spec.capacity_rows is None:
-                addresses = max(addresses, used / (_USABLE * table.rows.capacity_rows))
-        return max(total / self.limit_bytes, addresses)
+                address_share = max(
+                    address_share, used_rows / (_USABLE_ADDRESS_SHARE * table.rows.capacity_rows)
+                )
+        return max(used_bytes / self.limit_bytes, address_share)
 
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""
@@ -50,21 +54,34 @@ class MemoryBudget:
             if rows.unranked:
                 rows.stamp_loaded_rows()
             rows.advance_change_stamp()
+
         if self.limit_bytes and not self._max_rows and self.used_fraction >= 1:
-            for table, size in self._row_bytes.items():
-                # Names come and go with their embeddings.
-                if not isinstance(table.spec.rule, AttachToEmbedding):
-                    small = _SMALL_TABLE * min(self.limit_bytes / size, table.rows.capacity_rows)
-                    self._max_rows[table] = max(table.rows.used_rows, int(small))
-        for table, most in self._max_rows.items():
-            table.rows.is_closed = len(table) >= most and not self._may_evict(table)
+            self._freeze_table_sizes(self.limit_bytes)
+        for table, max_rows in self._max_rows.items():
+            table.rows.is_closed = len(table) >= max_rows and not self._may_evict(table)
+
+    def _freeze_table_sizes(self, limit_bytes: int) -> None:
+        """Limit each table to its current size, or to the allowance of a small table."""
+        for table, bytes_per_row in self._row_bytes.items():
+            # The original strings of IDs are removed with their embeddings, so they need no limit.
+            if isinstance(table.spec.rule, AttachToEmbedding):
+                continue
+            possible_rows = min(limit_bytes / bytes_per_row, table.rows.capacity_rows)
+            allowance = int(_SMALL_TABLE_SHARE * possible_rows)
+            self._max_rows[table] = max(table.rows.used_rows, allowance)
 
     def after_push(self) -> None:
         """Evict as many rows as the push has added beyond the limit."""
-        for table, most in self._max_rows.items():
-            if len(table) > most and self._may_evict(table):
-                table.rows.evict(len(table) - most)
+        for table, max_rows in self._max_rows.items():
+            if len(table) > max_rows and self._may_evict(table):
+                table.rows.evict(len(table) - max_rows)
 
     def _may_evict(self, table: Table) -> bool:
         # Deduplication, whose table is not served, needs the newest events.
         return self._evicts or not table.spec.is_served or table.spec.on_full == "evict"
+
+
+def _is_capped(table: Table) -> bool:
+    """Return whether the table's merge rule evicts rows by itself."""
+    rule = table.spec.rule
+    return isinstance(rule, MergeRule) and rule.is_capped

@@ -37,15 +37,20 @@ def apply_delta(rows: TableRows, change: TableDelta) -> None:
 
 def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
     check_delta(rows, change)
+
+    # Loading is no change to publish, so the list of removed IDs is cut back to its current length.
     counters = rows.arrays.counters
-    listed = int(counters[index.REMOVED])
+    removal_count = int(counters[index.REMOVED])
     rows.remove(change.removed)
-    counters[index.REMOVED] = listed
+    counters[index.REMOVED] = removal_count
+
     state = change.state if rows.with_state else _NO_STATE
     if not fresh:
         upsert(rows, change.fids, change.weights, state, change.last_seen_s, mark=False)
-        counters[index.REMOVED], rows.unranked = listed, rows.used_rows
+        counters[index.REMOVED] = removal_count
+        rows.unranked = rows.used_rows
         return
+
     if len(rows) + change.fids.size > rows.capacity_rows:
         raise TableFullError(rows.spec.name, rows.capacity_rows)
     delta.insert_new_rows(
@@ -67,6 +72,7 @@ def upsert(
     if state.size == 0 and rows.layout.state_width == 0:
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)
+
     fids = as_fids(fids)
     rows.free_capacity_for(fids)
     mixed, found = scratch()

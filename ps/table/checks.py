@@ -11,7 +11,7 @@ from trilith.ps.merge_rules import AttachToEmbedding
 from trilith.ps.table.arrays import FLOAT32, UINT32, UINT64, as_fids
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
     from trilith.ps.table.spec import TableSpec
@@ -32,6 +32,7 @@ def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: boo
         )
     if gradients.counts.shape != (n,) or gradients.counts.dtype != UINT32:
         raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
+
     projections = gradients.projections
     if with_state and projections is None:
         raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")
@@ -41,15 +42,19 @@ def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: boo
 
 def check_update(spec: TableSpec, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
-    shape = (as_fids(update.fids).size, spec.update_width)
-    if isinstance(spec.rule, AttachToEmbedding) and update.rows.shape[1:] == (spec.width + 1,):
-        shape = (shape[0], spec.width + 1)
+    n = as_fids(update.fids).size
     if not spec.is_state_table:
-        if update.rows.shape != (shape[0], 0):
+        is_ttl_renewal = update.rows.shape == (n, 0)
+        if not is_ttl_renewal:
             raise ShapeError(
                 f"table {spec.name!r} is an embedding table and takes no state updates"
             )
-    elif update.rows.shape != shape or update.rows.dtype != FLOAT32:
+        return
+
+    shape = (n, spec.update_width)
+    if isinstance(spec.rule, AttachToEmbedding) and update.rows.shape[1:] == (spec.width + 1,):
+        shape = (n, spec.width + 1)  # the extra word is an event time
+    if update.rows.shape != shape or update.rows.dtype != FLOAT32:
         raise ShapeError(f"table {spec.name!r}: the state update must be float32{list(shape)}")
 
 
@@ -59,46 +64,57 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     offsets = examples.offsets
     labels = examples.labels
     name = spec.name
+
     if offsets.shape != (labels.size + 1,) or offsets.dtype != np.int64:
         raise ShapeError(f"table {name!r}: the offsets of n examples must be int64[n + 1]")
-    if offsets[0] != 0 or offsets[-1] != fids.size or (np.diff(offsets) < 0).any():
+    if not _rises_from_zero_to(offsets, fids.size):
         raise ShapeError(
             f"table {name!r}: the offsets of examples must increase from 0 to the number of feature "
             f"IDs, {fids.size}"
         )
     if labels.ndim != 1 or labels.dtype != np.float32:
         raise ShapeError(f"table {name!r}: labels must be float32[n]")
-    starts = examples.field_offsets
-    if starts is None:
-        if examples.fields and fids.size != labels.size * examples.fields:
-            raise ShapeError(
-                f"table {name!r}: without field_offsets, each example needs one feature ID for each of "
-                f"its {examples.fields} fields"
-            )
-    elif starts.shape != (labels.size * examples.fields + 1,) or (
-        starts[0] != 0 or starts[-1] != fids.size or (np.diff(starts) < 0).any()
-    ):
-        raise ShapeError(
-            f"table {name!r}: field_offsets must increase from 0 to the number of feature IDs, "
-            f"{fids.size}"
-        )
-    importance = examples.importance
-    if importance is not None and (
-        importance.shape != labels.shape or importance.dtype != np.float32
-    ):
+    _check_fields(name, examples)
+
+    if not _is_absent_or_float32(examples.importance, labels.shape):
         raise ShapeError(f"table {name!r}: sample weights must be float32[{labels.size}]")
-    logits = examples.logits
-    if logits is not None and (logits.shape != labels.shape or logits.dtype != np.float32):
+    if not _is_absent_or_float32(examples.logits, labels.shape):
         raise ShapeError(f"table {name!r}: logits must be float32[{labels.size}]")
     if examples.slates is not None and examples.slates.shape != labels.shape:
         raise ShapeError(f"table {name!r}: slate IDs must be int64[{labels.size}]")
     if examples.vectors is not None:
         check_gradients(spec, examples.vectors)
-    values = examples.values
-    if values is not None and (values.shape != fids.shape or values.dtype != np.float32):
+    if not _is_absent_or_float32(examples.values, fids.shape):
         raise ShapeError(f"table {name!r}: ID multipliers (values) must be float32[{fids.size}]")
     if examples.inputs.shape[:1] != labels.shape or examples.inputs.dtype != np.float32:
         raise ShapeError(f"table {name!r}: dense inputs must be float32[{labels.size}, k]")
+
+
+def _check_fields(name: str, examples: ExamplePush) -> None:
+    """Raise ShapeError unless the feature IDs divide into the fields of the examples."""
+    fid_count = examples.fids.size
+    field_count = examples.labels.size * examples.fields
+    offsets = examples.field_offsets
+
+    if offsets is None:
+        if examples.fields and fid_count != field_count:
+            raise ShapeError(
+                f"table {name!r}: without field_offsets, each example needs one feature ID for each of "
+                f"its {examples.fields} fields"
+            )
+    elif offsets.shape != (field_count + 1,) or not _rises_from_zero_to(offsets, fid_count):
+        raise ShapeError(
+            f"table {name!r}: field_offsets must increase from 0 to the number of feature IDs, "
+            f"{fid_count}"
+        )
+
+
+def _rises_from_zero_to(offsets: I64, end: int) -> bool:
+    return bool(offsets[0] == 0 and offsets[-1] == end and not (np.diff(offsets) < 0).any())
+
+
+def _is_absent_or_float32(array: F32 | None, shape: tuple[int, ...]) -> bool:
+    return array is None or (array.shape == shape and array.dtype == FLOAT32)
 
 
 def check_rows(

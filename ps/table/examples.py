@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import TableRows
 
-    # A result of DenseStore.kernel_args().
-    Lent = tuple[DenseSpec, F32, F32]
+    # A result of DenseStore.kernel_args(): a variable's spec, its weights and state, and its hyperparameters.
+    DenseKernelArgs = tuple[DenseSpec, F32, F32]
 
 _NO_VALUES: F32 = np.empty(0, dtype=np.float32)
 _NO_OFFSETS: I64 = np.empty(0, dtype=np.int64)
@@ -54,8 +54,8 @@ class PlacedRows(NamedTuple):
 def train_kalman(
     rows: TableRows,
     examples: ExamplePush,
-    variable: Lent,
-    beside: KalmanState,
+    variable: DenseKernelArgs,
+    kalman_state: KalmanState,
     *,
     now_s: int,
     salt: int,
@@ -65,7 +65,9 @@ def train_kalman(
 
     placed: The rows to train instead of those in `rows`, which then supplies only the settings.
     """
-    arguments, scored = kalman_kernel_args(rows, examples, variable, beside, now_s, salt, placed)
+    arguments, scored = kalman_kernel_args(
+        rows, examples, variable, kalman_state, now_s, salt, placed
+    )
     learn_examples(*arguments)
     probabilities: F32 = arguments[-1]
     return probabilities[scored]
@@ -74,13 +76,13 @@ def train_kalman(
 def kalman_kernel_args(
     rows: TableRows,
     examples: ExamplePush,
-    variable: Lent,
-    beside: KalmanState,
+    variable: DenseKernelArgs,
+    kalman_state: KalmanState,
     now_s: int,
     salt: int,
     placed: PlacedRows | None = None,
 ) -> tuple[list[Any], I64 | slice]:
-    """Return the arguments of the Kalman kernel, and where the last of them gets each example's prediction."""
+    """Return the arguments of learn_examples(), and the index of each example's prediction in the last of them."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields = examples.fields
@@ -88,6 +90,7 @@ def kalman_kernel_args(
     longest = _max_example_length(examples)
     order = plan_slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
+
     if placed is None:
         table = rows.arrays, rows.layout
         removed = rows.reserve_removals(rows.max_removals(fids.size))
@@ -96,9 +99,11 @@ def kalman_kernel_args(
         table = rows.arrays._replace(words=placed.words), placed.layout
         removed = _NO_FIDS
         lookups = (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
+
     arguments = [
         *table,
         rows.admission_policies(),
+        # The examples.
         fids,
         as_kernel_input(examples.offsets),
         order.steps,
@@ -115,14 +120,16 @@ def kalman_kernel_args(
         spec.optimizer.kind,
         hyper,
         np.empty(spec.size, dtype=np.float32),
-        beside.base_rate,
-        np.float32(beside.horizon),
-        beside.gains,
+        kalman_state.base_rate,
+        np.float32(kalman_state.horizon),
+        kalman_state.gains,
+        # The settings for creating and freeing rows.
         now_s,
         np.uint64(salt),
         rows.epoch,
         rows.capacity_rows,
         removed,
+        # Scratch space, and then the output.
         *lookups,
         np.empty(longest, dtype=np.int64),
         np.empty(COLUMNS * (longest + LANES), dtype=np.float32),
@@ -136,7 +143,7 @@ def kalman_kernel_args(
 def train_single_weight_rows(
     rows: TableRows,
     examples: ExamplePush,
-    variable: Lent,
+    variable: DenseKernelArgs,
     *,
     side_by_side: bool,
     now_s: int,
@@ -151,6 +158,7 @@ def train_single_weight_rows(
     longest = _max_example_length(examples)
     order = plan_slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
+
     logistic.learn_logistic(
         rows.arrays,
         rows.layout,
@@ -182,12 +190,12 @@ def train_single_weight_rows(
     return probabilities[order.scored]
 
 
-def _lookup_buffers(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
+def _lookup_buffers(rows: TableRows, length: int) -> tuple[U64, U64, I64, I64]:
     """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
     if rows.recent is None:
         rows.recent = np.zeros(RECENT, dtype=np.uint64)
-    mixed = np.empty(lookup.RING + room, dtype=np.uint64)
-    return rows.recent, mixed, np.empty(lookup.FOUND, np.int64), np.empty(room, np.int64)
+    mixed = np.empty(lookup.RING + length, dtype=np.uint64)
+    return rows.recent, mixed, np.empty(lookup.FOUND, np.int64), np.empty(length, np.int64)
 
 
 def _max_example_length(examples: ExamplePush) -> int:

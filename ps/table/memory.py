@@ -18,8 +18,10 @@ _INDEX_BYTES = 8
 # Half of the address space of x86-64.
 _ADDRESS_POOL_BYTES = 1 << 46
 _LEAST_RESERVED_BYTES = 8 << 30
-# Libraries, batches, the block log, unsaved blocks and compaction; and the peak per byte of rows.
-_PROCESS_BYTES, _PEAK = 3 << 29, 1.3
+# A process needs this much (1.5 GiB) for libraries, batches, the block log, unsaved blocks and compaction.
+_PROCESS_BYTES = 3 << 29
+# The peak memory use for each byte of rows.
+_PEAK_FACTOR = 1.3
 
 
 def row_bytes(spec: TableSpec) -> int:
@@ -29,7 +31,9 @@ def row_bytes(spec: TableSpec) -> int:
 
 def row_memory_budget(process_bytes: int, copies: float = 1.0) -> int:
     """Return how much of a process's memory its rows may take, if it holds up to `copies` of them."""
-    return math.ceil(max(process_bytes - _PROCESS_BYTES, process_bytes / 4) / max(_PEAK, copies))
+    # Even a small process gives a quarter of its memory to rows.
+    available_bytes = max(process_bytes - _PROCESS_BYTES, process_bytes / 4)
+    return math.ceil(available_bytes / max(_PEAK_FACTOR, copies))
 
 
 def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
@@ -39,9 +43,13 @@ def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
     """
     if spec.capacity_rows is not None:
         return spec.capacity_rows
-    size = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // MOST_TABLES)
-    rows = max(size, _LEAST_RESERVED_BYTES) // (each_bytes or row_bytes(spec))
+
+    size_bytes = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // MOST_TABLES)
+    rows = max(size_bytes, _LEAST_RESERVED_BYTES) // (each_bytes or row_bytes(spec))
     rows = min(rows, MAX_CAPACITY_ROWS - 2)  # a replica needs two spare row numbers
-    if (share := address_space_per_table()) is None:
+
+    address_limit_bytes = address_space_per_table()
+    if address_limit_bytes is None:
         return rows
-    return min(rows, share // (4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES))
+    max_row_bytes = 4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES
+    return min(rows, address_limit_bytes // max_row_bytes)

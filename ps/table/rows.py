@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -26,13 +26,20 @@ _WORD_BYTES = 4
 _FIRST_REMOVALS = 1024
 # last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
-_ONE, _LAST_EPOCH = np.uint32(1), int(layout.FREE_EPOCH) - 1
+_ONE = np.uint32(1)
+_LAST_EPOCH = int(layout.FREE_EPOCH) - 1
 # The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
-_SAMPLED = 16
-# stamp_loaded_rows() reads this many words per call, which takes a few milliseconds, and gives stamps up to _TOP_RANK.
-_RANKED_WORDS, _TOP_RANK = 1 << 20, np.uint32(1 << 16)
-# Admission arrays that give every slot the probability 0.
-_ALL_SLOTS, _NEVER = np.ones(1 << 16, np.uint8), np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
+_SAMPLES_PER_EVICTION = 16
+# stamp_loaded_rows() reads this many words per call, which takes a few milliseconds.
+_RANKED_WORDS = 1 << 20
+# A loaded row's stamp comes from the top 16 of the 31 bits of a float's magnitude, so it is at most _TOP_RANK.
+_RANK_SHIFT = 15
+_TOP_RANK = np.uint32(1 << 16)
+# NumPy is slow along a short axis, so rows with fewer columns than this are transposed.
+_NARROW_COLUMNS = 16
+# Admission arrays that give every slot policy 1, which admits with the probability 0.
+_ALL_SLOTS = np.ones(1 << 16, np.uint8)
+_NEVER = np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
 _expire = bypass_dispatch(expire.sweep_expired_rows)
 
 
@@ -107,20 +114,26 @@ class TableRows:
 
     def restore(self, image: RowsImage) -> None:
         """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
+        _, index_entries, *_, filter_clock, _ = image.parts  # see _used_views()
+
         # The image may come from a process that reserved more or less address space.
         stash_at = self.arrays.counters[index.STASH_AT]
-        if image.counters[index.NEXT_ROW] > self.capacity_rows or image.parts[1].size > stash_at:
+        if image.counters[index.NEXT_ROW] > self.capacity_rows or index_entries.size > stash_at:
             raise TableFullError(self.spec.name, self.capacity_rows)
+
         # The counters and the filter's clock determine the sizes of the parts.
-        *_, clock, _ = image.parts
-        self.arrays.counters[:], self.policies.admit_clock[:] = image.counters, clock
+        self.arrays.counters[:] = image.counters
+        self.policies.admit_clock[:] = filter_clock
         self.arrays.counters[index.STASH_AT] = stash_at
         for part, saved in zip(self._used_views(), image.parts, strict=True):
             part[:] = saved
+
         self.reserve_removals(0)[: image.removed.size] = image.removed
-        self.epoch, self.unranked = image.epoch, self.used_rows
+        self.epoch = image.epoch
+        self.unranked = self.used_rows
 
     def _used_views(self) -> list[npt.NDArray[Any]]:
+        """Return the rows, the index, its stash, the change bitmap, and the filter's cells, clock and changes."""
         arrays = self.arrays
         counters = self.arrays.counters
         lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
@@ -156,28 +169,43 @@ class TableRows:
         The stamps order rows with equal event times. Extra calls between pushes do not change that order.
         """
         if self.epoch == _LAST_EPOCH:
-            at = self.layout
-            stamps = self.arrays.meta[at.epoch_at : self.used_rows * at.stride : at.stride]
+            # The numbers have run out, so halve all stamps.
+            row_layout = self.layout
+            stamps = self.arrays.meta[
+                row_layout.epoch_at : self.used_rows * row_layout.stride : row_layout.stride
+            ]
             stamps[stamps != layout.FREE_EPOCH] >>= 1
             self.epoch = np.uint32(_LAST_EPOCH >> 1)
         self.epoch += _ONE
 
     def stamp_loaded_rows(self) -> None:
-        """Stamp some more loaded rows by the data that they hold, because a checkpoint stores no stamps."""
-        at = self.layout
+        """Give the next chunk of loaded rows a stamp for eviction, because a checkpoint stores no stamps.
+
+        A row with more training evidence, or else with larger values, gets a higher stamp and is evicted later.
+        """
+        row_layout = self.layout
         end = self.unranked
-        self.unranked = max(end - 1 - _RANKED_WORDS // at.stride, 0)
+        self.unranked = max(end - 1 - _RANKED_WORDS // row_layout.stride, 0)
         self.epoch = max(self.epoch, _TOP_RANK)
-        rows = self.arrays.words[self.unranked * at.stride : end * at.stride].reshape(-1, at.stride)
-        stamps = rows[:, at.epoch_at].view(np.uint32)
-        state = rows[:, at.state_at :][:, : at.state_width]
-        evidence = self.spec.optimizer.evidence(state) if at.state_width else None
-        held = rows[:, at.weights_at :][:, : at.width] if evidence is None else evidence[:, None]
+
+        rows = self.arrays.words[
+            self.unranked * row_layout.stride : end * row_layout.stride
+        ].reshape(-1, row_layout.stride)
+        stamps = rows[:, row_layout.epoch_at].view(np.uint32)
+        state = rows[:, row_layout.state_at :][:, : row_layout.state_width]
+        evidence = self.spec.optimizer.evidence(state) if row_layout.state_width else None
+        values = (
+            rows[:, row_layout.weights_at :][:, : row_layout.width]
+            if evidence is None
+            else evidence[:, None]
+        )
+
         # The bits of a float grow with its logarithm, and empty entries are 0.
-        # NumPy is slow along a short axis, so narrow rows are transposed.
-        bits = np.abs(held.T, order="C" if held.shape[1] < 16 else "F").view(np.uint32)
-        bits >>= 15
-        np.copyto(stamps, 1 + bits.sum(axis=0, dtype=np.uint32) // len(bits), where=stamps == 0)
+        order: Literal["C", "F"] = "C" if values.shape[1] < _NARROW_COLUMNS else "F"
+        log_sizes = np.abs(values.T, order=order).view(np.uint32)  # [columns, rows]
+        log_sizes >>= _RANK_SHIFT
+        mean_log_sizes = log_sizes.sum(axis=0, dtype=np.uint32) // len(log_sizes)
+        np.copyto(stamps, 1 + mean_log_sizes, where=stamps == 0)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""
@@ -193,10 +221,10 @@ class TableRows:
         return int(expire.count_expired(self.arrays, self.layout, self.policies, clock_s))
 
     def inspect(self, fid: int) -> Row | None:
-        at = delta.find_live_row(self.reading, self.layout, self.policies, np.uint64(fid))
-        if at < 0:
+        row = delta.find_live_row(self.reading, self.layout, self.policies, np.uint64(fid))
+        if row < 0:
             return None
-        base = at * self.layout.stride
+        base = row * self.layout.stride
         weights_at = base + self.layout.weights_at
         state_at = base + self.layout.state_at
         return Row(
@@ -256,24 +284,28 @@ class TableRows:
         """Return the index of the IDs that a state update may write, and count the others as refused."""
         if not self.is_closed:
             return slice(None)
-        known = self.contains(fids, self.clock_s)
-        self.arrays.counters[index.REJECTED] += fids.size - np.count_nonzero(known)
-        return known
+        has_row = self.contains(fids, self.clock_s)
+        self.arrays.counters[index.REJECTED] += fids.size - np.count_nonzero(has_row)
+        return has_row
 
     def evict(self, count: int) -> None:
         """Free the `count` least recently seen rows of an evenly spaced sample."""
-        at = self.layout
+        stride = self.layout.stride
         counters = self.arrays.counters
-        step = max(self.used_rows // (_SAMPLED * count), 1)
-        rows = np.arange(
-            hash((counters.item(index.EVICTED), len(self))) % step, self.used_rows, step
-        )
         meta = self.arrays.meta
-        rows = rows[meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
-        stamps, seen_s = (meta[rows * at.stride + word] for word in (at.epoch_at, at.last_seen_at))
+
+        # The sample's start varies between calls, but depends only on the table's state.
+        step = max(self.used_rows // (_SAMPLES_PER_EVICTION * count), 1)
+        start = hash((counters.item(index.EVICTED), len(self))) % step
+        rows = np.arange(start, self.used_rows, step)
+        rows = rows[meta[rows * stride + self.layout.epoch_at] != layout.FREE_EPOCH]
+
         # The sort is stable, so that all CPUs choose the same rows.
-        oldest = np.lexsort((stamps, seen_s))[:count]
-        counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
+        stamps = meta[rows * stride + self.layout.epoch_at]
+        seen_s = meta[rows * stride + self.layout.last_seen_at]
+        oldest = rows[np.lexsort((stamps, seen_s))[:count]]
+        fids = self.arrays.keys[oldest * (stride // 2)]  # a key is two words wide
+        counters[index.EVICTED] += self.remove(fids)
 
     def max_removals(self, missing: Int) -> int:
         """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""
@@ -324,4 +356,5 @@ class TableRows:
         """The bytes used by all rows ever allocated, the index and the change bitmaps."""
         lines = int(self.arrays.counters[index.N_LINES])
         rows_bytes = self.used_rows * self.layout.stride * _WORD_BYTES
-        return rows_bytes + lines * _LINE_BYTES + self.used_rows // 2
+        bitmap_bytes = self.used_rows // 2
+        return rows_bytes + lines * _LINE_BYTES + bitmap_bytes

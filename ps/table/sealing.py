@@ -69,12 +69,15 @@ class Sealing:
     def finish(self) -> TableDelta:
         rows = self._rows
         missing = self.pending_rows
-        if self._removed is None or missing > 0:
+        if missing > 0:
             raise SealInProgressError(
                 f"table {rows.spec.name!r}: {missing:,} rows are still to be gathered"
-                if missing
-                else f"table {rows.spec.name!r} is not being sealed; call begin_seal() first"
             )
+        if self._removed is None:
+            raise SealInProgressError(
+                f"table {rows.spec.name!r} is not being sealed; call begin_seal() first"
+            )
+
         sealed = output_as_delta(rows.arrays, rows.layout, self._removed)
         rows.arrays = with_output_buffers(rows.arrays, 0, rows.layout)
         self._removed = None
@@ -113,21 +116,23 @@ def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
 
 def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
     stride = rows.layout.stride
-    step = 1 + _PIECE_WORDS // stride
-    for first in range(0, rows.used_rows, step):
+    piece_rows = 1 + _PIECE_WORDS // stride
+    for first in range(0, rows.used_rows, piece_rows):
         # The kernels see a table that consists of only these rows.
         arrays = rows.arrays
-        at = first * stride
+        first_word = first * stride
         part = copy(rows)
         part.arrays = arrays._replace(
-            words=arrays.words[at:],
-            meta=arrays.meta[at:],
-            keys=arrays.keys[at // 2 :],
+            words=arrays.words[first_word:],
+            meta=arrays.meta[first_word:],
+            keys=arrays.keys[first_word // 2 :],
             counters=arrays.counters.copy(),
         )
-        part.arrays.counters[index.NEXT_ROW] = min(step, rows.used_rows - first)
+        part.arrays.counters[index.NEXT_ROW] = min(piece_rows, rows.used_rows - first)
+
         removed = rows.removed_fids()
-        yield replace(export(part, with_overdue=True), removed=removed[~rows.contains(removed, 0)])
+        is_recreated = rows.contains(removed, clock_s=0)
+        yield replace(export(part, with_overdue=True), removed=removed[~is_recreated])
 
 
 def _bitmap_words(rows: int) -> int:

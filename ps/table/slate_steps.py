@@ -29,25 +29,37 @@ class SlateSteps(NamedTuple):
 def plan_slate_steps(slates: I64 | None, offsets: I64) -> SlateSteps:
     """Return steps that train in stream order, and predict a whole slate before training on any of it.
 
-    slates: int64[n] slate IDs, or None for no slates. offsets: int64[n + 1], the start of each example's
-        fids.
+    For example, the slates [a, a, b] give the steps [~1, 0, 1, 2]. The first example of a slate needs no step of
+    its own for the prediction, because a training step also predicts.
+
+    slates: int64[n] slate IDs, or None for no slates.
+    offsets: int64[n + 1], the start of each example's fids.
     """
     if slates is None or not len(slates):
         return SlateSteps(_EMPTY, _EMPTY, slice(None), 0)
+
     n = len(slates)
     examples = np.arange(n)
-    _, firsts, numbers = np.unique(slates, return_index=True, return_inverse=True)
-    first = firsts[numbers]
-    later = np.flatnonzero(first != examples)
-    order = np.argsort(np.append(2 * examples + 1, 2 * first[later]), kind="stable")
-    step_of = np.empty(len(order), np.int64)
-    step_of[order] = np.arange(len(order))
-    scored = step_of[:n].copy()
-    scored[later] = step_of[n:]
-    cuts = np.append(np.flatnonzero(np.minimum.accumulate(first[::-1])[::-1] == examples), n)
+    _, first_examples, slate_numbers = np.unique(slates, return_index=True, return_inverse=True)
+    slate_start = first_examples[slate_numbers]  # for each example, the first example of its slate
+    later_examples = np.flatnonzero(slate_start != examples)
+
+    # Example i trains at time 2i + 1. Later examples are predicted just before the first one of their slate trains.
+    unsorted_steps = np.append(examples, ~later_examples)
+    step_times = np.append(2 * examples + 1, 2 * slate_start[later_examples])
+    order = np.argsort(step_times, kind="stable")
+
+    step_positions = np.empty(len(order), np.int64)
+    step_positions[order] = np.arange(len(order))
+    scored = step_positions[:n].copy()
+    scored[later_examples] = step_positions[n:]
+
+    # A group starts at example i if no example from i onward belongs to a slate that started before i.
+    earliest_start = np.minimum.accumulate(slate_start[::-1])[::-1]
+    group_bounds = np.append(np.flatnonzero(earliest_start == examples), n)
     return SlateSteps(
-        np.append(examples, ~later)[order],
-        np.repeat(cuts[1:], np.diff(cuts)),
-        scored,
-        int(np.diff(offsets[cuts]).max()),
+        steps=unsorted_steps[order],
+        ends=np.repeat(group_bounds[1:], np.diff(group_bounds)),
+        scored=scored,
+        longest=int(np.diff(offsets[group_bounds]).max()),
     )

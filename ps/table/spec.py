@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAll
-from trilith.ps.merge_rules import MergeRule
+from trilith.ps.merge_rules import EntryRule, MergeRule
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -83,6 +83,7 @@ class TableSpec:
                 f"table {self.name!r}: capacity_rows is {self.capacity_rows}; set it between 1 and "
                 f"{MAX_CAPACITY_ROWS:,}, or leave it out"
             )
+
         numbers = [policy.slot for policy in self.slots]
         if len(set(numbers)) != len(numbers):
             raise SpecError(f"table {self.name!r}: a slot is listed twice in {numbers}")
@@ -95,7 +96,7 @@ class TableSpec:
     @property
     def update_width(self) -> int:
         """The width of a pushed update: that of an entry if the rule is an EntryRule, and otherwise of a row."""
-        return int(getattr(self.rule, "entry_width", self.width))
+        return self.rule.entry_width if isinstance(self.rule, EntryRule) else self.width
 
     @property
     def is_state_table(self) -> bool:

@@ -45,11 +45,10 @@ _COUNTERS = {
     "occurrences_refused": index.REJECTED,
 }
 # Numba would otherwise inspect about 35 arguments at each call, which takes longer than a small batch.
-_pull, _merge_rows = bypass_dispatch(pull.pull), bypass_dispatch(merge_rows)
-_push_found, _push_missing = (
-    bypass_dispatch(push.push_existing),
-    bypass_dispatch(push.push_missing_rows),
-)
+_pull = bypass_dispatch(pull.pull)
+_merge_rows = bypass_dispatch(merge_rows)
+_push_existing = bypass_dispatch(push.push_existing)
+_push_missing = bypass_dispatch(push.push_missing_rows)
 
 
 def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
@@ -62,8 +61,9 @@ def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
 def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
     """Return whether a table qualifies for the fast path of ps.kernels.logistic. Examples must qualify too."""
     settings = hyper.reshape(-1, HYPER_WIDTH)
-    is_uniform = (settings == settings[0]).all() and all(p.learning_rate != 0 for p in spec.slots)
-    return isinstance(spec.rule, FtrlProximal) and bool(is_uniform)
+    is_uniform = bool((settings == settings[0]).all())
+    has_frozen_slot = any(policy.learning_rate == 0 for policy in spec.slots)
+    return isinstance(spec.rule, FtrlProximal) and is_uniform and not has_frozen_slot
 
 
 class Table:
@@ -87,6 +87,7 @@ class Table:
             remembered_fids=spec.remembered_fids,
             window_s=spec.admission_window_s,
         )
+
         policies = slot_policies(spec, seed, self.admission)
         if one_feature:
             for by_slot in (policies.slot_policy, policies.admit_slot_policy):
@@ -96,10 +97,11 @@ class Table:
         self._sealing = Sealing(self._rows)
         # Only one thread writes, so pushes can share their scratch space.
         self._scratch = scratch()
+
         # pull_with_state() reads these words as if they were weights that start as zeros.
-        at = self._rows.layout
-        words = at.state_at + at.state_width - KEY_WORDS
-        self._whole_layout = at._replace(weights_at=KEY_WORDS, width=words)
+        layout = self._rows.layout
+        words = layout.state_at + layout.state_width - KEY_WORDS
+        self._whole_layout = layout._replace(weights_at=KEY_WORDS, width=words)
         self._zero_policies = policies._replace(init_kind=ZEROS)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -162,10 +164,10 @@ class Table:
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
         state = np.empty(present.sum(), np.float32)
-        found = np.zeros(len(fids), np.float32)
+        evidence = np.zeros(len(fids), np.float32)
         _pull(rows.reading, layout, rows.policies, fids[present], state, *scratch())
-        found[present] = optimizer.evidence(state[:, None])
-        return found
+        evidence[present] = optimizer.evidence(state[:, None])
+        return evidence
 
     def check(self, gradients: RowGradients, *, now_s: int = 0, with_state: bool = False) -> None:
         """Raise ShapeError or TableFullError if the gradients could not all be applied at event time now_s.
@@ -198,23 +200,33 @@ class Table:
         fids = as_fids(gradients.fids)
         now_s = self._advance_clock(now_s)
         counters = rows.arrays.counters
-        is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
-        if is_tight and self.spec.on_full == "error":
+        may_overflow = counters.item(index.LIVE) + fids.size > rows.capacity_rows
+        if may_overflow and self.spec.on_full == "error":
             rows.free_capacity_for(fids)
-        admitted = counters.item(index.ADMITTED)
-        rejected = counters.item(index.REJECTED)
+        admitted_before = counters.item(index.ADMITTED)
+        rejected_before = counters.item(index.REJECTED)
+
         grads, counts = _flatten_gradients(gradients)
         policies = rows.admission_policies()
-        retentions = gradients.projections if grads.size > fids.size * self.spec.width else None
+        has_state = grads.size > fids.size * self.spec.width
+        retentions = gradients.projections if has_state else None
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies  # no initial weights are retained
-        given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
+
+        arguments = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         capacity = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
-            _merge_rows(*given, rows.epoch, as_kernel_input(retentions), *capacity, *self._scratch)
-        elif (missing := self._update_existing_rows(fids, grads, counts, now_s)).size:
-            _push_missing(*given, rows.epoch, missing, missing.size, *capacity)
-        return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
+            _merge_rows(
+                *arguments, rows.epoch, as_kernel_input(retentions), *capacity, *self._scratch
+            )
+        else:
+            missing = self._update_existing_rows(fids, grads, counts, now_s)
+            if missing.size:
+                _push_missing(*arguments, rows.epoch, missing, missing.size, *capacity)
+
+        return counters.item(index.ADMITTED) - admitted_before, counters.item(
+            index.REJECTED
+        ) - rejected_before
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply one optimizer step to each feature ID that has a row, and skip the others.
@@ -229,15 +241,16 @@ class Table:
     def _update_existing_rows(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
         """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
         rows = self._rows
-        given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
+        arguments = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
         missing = np.empty(fids.size, dtype=np.int64)
-        return missing[: _push_found(*given, rows.epoch, *self._scratch, missing)]
+        missing_count = _push_existing(*arguments, rows.epoch, *self._scratch, missing)
+        return missing[:missing_count]
 
     def train_examples(
         self,
         examples: ExamplePush,
         variable: tuple[DenseSpec, F32, F32],
-        beside: KalmanState = NO_KALMAN_STATE,
+        kalman_state: KalmanState = NO_KALMAN_STATE,
         *,
         now_s: int,
         salt: int = 0,
@@ -246,13 +259,15 @@ class Table:
 
         Call check_examples() first. An example whose prediction is NaN is skipped.
 
-        variable: The dense weights to train, from DenseStore.kernel_args(). beside: The Kalman optimizer's state.
+        variable: The dense weights to train, from DenseStore.kernel_args(). kalman_state: The Kalman optimizer's state.
         """
         now_s = self._advance_clock(now_s)
         if self.spec.on_full == "error":
             self._rows.free_capacity_for(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
-            return train_kalman(self._rows, examples, variable, beside, now_s=now_s, salt=salt)
+            return train_kalman(
+                self._rows, examples, variable, kalman_state, now_s=now_s, salt=salt
+            )
         side_by_side = self._can_step_side_by_side and examples.distinct and examples.values is None
         return train_single_weight_rows(
             self._rows, examples, variable, side_by_side=side_by_side, now_s=now_s, salt=salt
@@ -281,7 +296,8 @@ class Table:
 
     def _advance_clock(self, now_s: int) -> int:
         """Advance the table and its admission filter to a push's time, and return the resulting clock."""
-        if now_s > (clock_s := self._rows.clock_s):
+        clock_s = self._rows.clock_s
+        if now_s > clock_s:
             self._rows.set_clock(now_s)
             clock_s = self._rows.clock_s
         self.admission.advance_clock(clock_s)

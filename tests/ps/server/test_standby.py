@@ -259,7 +259,7 @@ def test_pushes_concurrent_with_seals_reach_the_standby(
 ) -> None:
     """They take turns with the pieces of epochs that are being gathered, and with bases."""
     monkeypatch.setattr("trilith.ps.server.concurrent_shard._GATHER_ROWS", 7)
-    monkeypatch.setattr("trilith.ps.server.concurrent_shard._FIRST_TURN_BYTES", 1_000)
+    monkeypatch.setattr("trilith.ps.server.concurrent_shard._FIRST_GATHER_BYTES", 1_000)
     leader = world.start_leader("a")
     standby = world.standby("b", leader)
     faults: list[BaseException] = []
