@@ -98,7 +98,10 @@ def backtest(
             warm_up(plan, duty="training")
             try:
                 result = run.run_backtest(
-                    *(plan, SystemClock(), signals.stop, _progress_printer(reporter)),
+                    plan,
+                    SystemClock(),
+                    signals.stop,
+                    _progress_printer(reporter),
                     every_s=every_s,
                     max_periods=max_periods,
                     lightgbm=_try_import_lightgbm(notes),
@@ -106,6 +109,7 @@ def backtest(
             except ScheduleError as error:
                 reporter.notify(f"{job_file}: {error}")
                 raise typer.Exit(Exit.USAGE) from error
+
         if result is None:
             typer.echo(f"stopped by {signals.signal_name} before any period was scored", err=True)
             raise typer.Exit(signals.exit_code)
@@ -113,21 +117,24 @@ def backtest(
             notes.append(f"the backtest was stopped by {signals.signal_name}")
         if every_s is None and result.schedule.every_s < DEFAULT_PERIODS_S[0]:
             notes.append("the log is too short for daily retraining; --every sets the period")
-        found = summarize_backtest(result, notes)
-        title = backtest_title(plan.name, found)
-        table = backtest_table(found)
+
+        findings = summarize_backtest(result, notes)
+        title = backtest_title(plan.name, findings)
+        table = backtest_table(findings)
         recipe = explained_decisions(plan.recipe, plan.mode)
         show_recipe(make_console(), recipe)
         print_table(title, table)
         make_console().print(table.caption, style="dim", soft_wrap=True)
-        for line in (*(f"note: {note}" for note in found.notes), found.verdict):
-            typer.echo(line)
+        for note in findings.notes:
+            typer.echo(f"note: {note}")
+        typer.echo(findings.verdict)
+
         if json_file is not None:
-            whole = {"job": plan.name, **asdict(found), "recipe": recipe}
-            write_json_results(json_file, json.dumps(whole, indent=2))
+            results = {"job": plan.name, **asdict(findings), "recipe": recipe}
+            write_json_results(json_file, json.dumps(results, indent=2))
         if not no_report or report is not None:
-            usual = Path("runs", plan.name, "backtest.html")
-            write_report_page(backtest_page(title, found), report, usual)
+            default_path = Path("runs", plan.name, "backtest.html")
+            write_report_page(backtest_page(title, findings), report, default_path)
     raise typer.Exit(signals.exit_code)
 
 

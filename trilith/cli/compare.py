@@ -108,14 +108,15 @@ def compare(
 
         for job_file in job_files:
             check_outputs(job_file, json_file, out)
-        chosen = job_variants(job_files, [parse_variation(option) for option in vary or ()])
-        if len(chosen) < 2:
+        variants = job_variants(job_files, [parse_variation(option) for option in vary or ()])
+        if len(variants) < 2:
             raise typer.BadParameter(
                 "there is only one configuration to compare; add --vary KEY=VALUE,VALUE or another job "
                 "file"
             )
-        settings = trial_configs(chosen, max_examples=max_examples, keep_going=keep_going)
+        settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
         name = settings[0].plan.name
+
         with StopOnSignal() as signals:
             with open_reporter(name, plain=plain, quiet=quiet) as reporter:
                 trials = run_comparison(
@@ -126,17 +127,19 @@ def compare(
                     keep_all=keep_all,
                     hashed=digest,
                 )
-            found = rank_trials(trials)
-            if found is not None:
-                title = f"{name}: {len(settings)} settings on {found.best.examples:,} examples"
+
+            findings = rank_trials(trials)
+            if findings is not None:
+                title = f"{name}: {len(settings)} settings on {findings.best.examples:,} examples"
                 if signals.signal_name:
                     title += f", stopped by {signals.signal_name}"
-                print_comparison(title, trials, found)
+                print_comparison(title, trials, findings)
                 if json_file is not None:
-                    _write_json(json_file, trials, found, [trial.changes for trial in chosen])
+                    _write_json(json_file, trials, findings, [trial.changes for trial in variants])
                 if not no_report or out is not None:
-                    usual = Path("runs", name, "compare.html")
-                    write_report_page(comparison_page(title, trials, found), out, usual)
+                    default_path = Path("runs", name, "compare.html")
+                    write_report_page(comparison_page(title, trials, findings), out, default_path)
+
             failure = next((trial.error for trial in trials if trial.error is not None), None)
             if failure is not None:
                 raise failure
@@ -180,6 +183,7 @@ def run_comparison(
     else:
         for plan in plans:
             warm_up(plan, duty="training")
+
     every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
     progress = ComparisonProgress(reporter.show_step, reporter.notify, SystemClock(), every_s)
     return compare_trials(
@@ -193,18 +197,25 @@ def run_comparison(
     )
 
 
-def print_comparison(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
+def print_comparison(title: str, trials: Sequence[TrialResult], findings: Findings) -> None:
     from trilith.cli.terminal.console import make_console
     from trilith.tools.compare.page import comparison_table, period_table
 
     screen = make_console()
-    for number, data in enumerate((comparison_table(found), period_table(contenders, found))):
-        if not data.rows or len(data.headings) < 2:
-            continue
-        print_table(data.title if number else title, data)
-        if not number:
-            screen.print(data.caption, style="dim", soft_wrap=True)
-    screen.print(found.verdict, soft_wrap=True)
+    overall = comparison_table(findings)
+    if _has_values(overall):
+        print_table(title, overall)
+        screen.print(overall.caption, style="dim", soft_wrap=True)
+
+    by_period = period_table(trials, findings)
+    if _has_values(by_period):
+        print_table(by_period.title, by_period)
+    screen.print(findings.verdict, soft_wrap=True)
+
+
+def _has_values(table: DataTable) -> bool:
+    """Return whether a table has any cells besides the names of its rows."""
+    return bool(table.rows) and len(table.headings) > 1
 
 
 def print_table(title: str, data: DataTable) -> None:
@@ -214,21 +225,21 @@ def print_table(title: str, data: DataTable) -> None:
     from trilith.cli.terminal.console import make_console
 
     table = Table(title=title, title_justify="left")
-    for place, heading in enumerate(data.headings):
-        table.add_column(heading, justify="right" if place else "left")
+    for index, heading in enumerate(data.headings):
+        table.add_column(heading, justify="right" if index else "left")
     for row in data.rows:
         table.add_row(*row)
     make_console().print(table)
 
 
 def _write_json(
-    file: Path, contenders: Sequence[TrialResult], found: Findings, changes: Sequence[Any]
+    file: Path, trials: Sequence[TrialResult], findings: Findings, changes: Sequence[Any]
 ) -> None:
     from trilith.tools.report.outcome import run_results
 
     settings = []
-    for trial in found.contenders:
-        run = contenders[trial.number]
+    for trial in findings.contenders:
+        run = trials[trial.number]
         settings.append(
             {
                 "setting": trial.name,
@@ -239,10 +250,11 @@ def _write_json(
                 "alone": run_results(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )
-    whole = {
-        "verdict": found.verdict,
-        "level": found.level,
-        "loss_name": found.loss_name,
+
+    results = {
+        "verdict": findings.verdict,
+        "level": findings.level,
+        "loss_name": findings.loss_name,
         "settings": settings,
     }
-    write_json_results(file, json.dumps(whole, indent=2))
+    write_json_results(file, json.dumps(results, indent=2))

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 
 _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
-_SECONDS, _HISTORY_EVENTS = 15.0, 3_200_000
+_SECONDS = 15.0
+_HISTORY_EVENTS = 3_200_000
 _COLUMNS = 100
 
 
@@ -83,15 +84,16 @@ def _run_demo(
     quarantine = out / "quarantine.jsonl"
     _prepare_output_folder(out)
     quarantine.unlink(missing_ok=True)  # do not append to an earlier run's file
+
     with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as folder:
         with open_reporter("demo", plain=plain, quiet=quiet) as reporter:
-            seen = _run_phases(
+            result = _run_phases(
                 seconds, events, Path(folder), quarantine, reporter, signals, cluster
             )
             reporter.show_step("writing the report")
-            summary = summarize(seen)
-            report = _write_results(out, seen, summary)
-        _print_results(summary, seen.errors, report)
+            summary = summarize(result)
+            report = _write_results(out, result, summary)
+        _print_results(summary, result.errors, report)
         if exactly_once_tile(summary).good is False:
             return Exit.FAILED
         return signals.exit_code
@@ -119,11 +121,11 @@ def _run_phases(
     from trilith.demo.run import Demo
     from trilith.demo.site import ClickModel
 
-    taste = ClickModel()
-    numbers = count(1)
+    click_model = ClickModel()
+    phase_numbers = count(1)
 
     def show_phase(title: str) -> None:
-        reporter.notify(RoutineMessage(f"━━ {next(numbers)}. {title} ".ljust(80, "━")))
+        reporter.notify(RoutineMessage(f"━━ {next(phase_numbers)}. {title} ".ljust(80, "━")))
 
     def show_progress(progress: RunProgress) -> None:
         # People see clicks per request and staleness only in the findings, so that each has one definition.
@@ -132,14 +134,15 @@ def _run_phases(
 
     show_phase(f"Generate a week of history: {events:,} events")
     history = History(events)
-    write_history(history, taste, folder)
+    write_history(history, click_model, folder)
     with on_first_compile(lambda message: reporter.notify(RoutineMessage(message))):
         plan = demo_plan(folder, history)
         plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
         compile_kernels(plan, reporter)
+
     phases = Demo(
         history,
-        taste,
+        click_model,
         clock=SystemClock(),
         stop=signals.stop,
         on_phase=show_phase,
@@ -148,6 +151,7 @@ def _run_phases(
     )
     if cluster is None or signals.stop.is_set():
         return phases.run(plan, folder, seconds)
+
     from trilith.cluster.fleet.ray.launch import launch_job
     from trilith.ps.store.resume import ResumeSpec
 
@@ -166,13 +170,18 @@ def _prepare_output_folder(out: Path) -> None:
         names = {file.name for file in out.iterdir()}
     except OSError as error:
         raise typer.BadParameter(f"{out} cannot be written: {error.strerror}") from error
-    is_own = "summary.json" in names and not is_foreign_file(out / "summary.json", '"oracle_auc"')
-    is_own &= not is_foreign_file(out / "report.html", REPORT_SIGNATURE)
-    if others := sorted(names - _FILES if is_own else names):
+
+    is_earlier_demo = (
+        "summary.json" in names
+        and not is_foreign_file(out / "summary.json", '"oracle_auc"')
+        and not is_foreign_file(out / "report.html", REPORT_SIGNATURE)
+    )
+    others = sorted(names - _FILES if is_earlier_demo else names)
+    if others:
         raise typer.BadParameter(f"{out} is not empty: it has {others[0]}; give --out a new folder")
 
 
-def _write_results(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
+def _write_results(out: Path, result: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
     import platform
 
@@ -183,7 +192,7 @@ def _write_results(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -
     write_output(out / "summary.json", json.dumps(summary, indent=2) + "\n")
     report = out / "report.html"
     machine = f"Run on {available_cpus()} cores, Python {platform.python_version()}"
-    write_output(report, render_page(demo_page(seen, summary, machine)))
+    write_output(report, render_page(demo_page(result, summary, machine)))
     return report
 
 
@@ -203,9 +212,11 @@ def _print_results(summary: Mapping[str, Number], errors: Mapping[str, int], rep
         findings.add_row(tile.name, tile.value, marks[tile.good], tile.note)
     for name, count in errors.items():
         findings.add_row("Failed calls", f"{count:,}", "", name)
+
     steps = Table("What to try next", "", box=None, pad_edge=False)
     for row in NEXT_STEPS:
         steps.add_row(*row)
+
     screen = make_console()
     for part in (Text(headline(summary).text, "bold"), findings, steps):
         screen.print()

@@ -79,9 +79,13 @@ def evaluate(
         from trilith.tools.evaluation.choice_log import ChoiceColumns, column_names, read_choices
         from trilith.tools.evaluation.estimates import estimate_reward
 
-        known = column_names(log)
-        predicted, expected = _model_columns(model, target, known)
-        request = request or ("request_id" if "request_id" in known else None)
+        columns = column_names(log)
+        predicted, expected = _model_columns(model, target, columns)
+        if not request:
+            request = "request_id" if "request_id" in columns else None
+        if not place:
+            place = "position" if request and "position" in columns else None
+
         choices, coverage = read_choices(
             log,
             ChoiceColumns(
@@ -89,76 +93,81 @@ def evaluate(
                 propensity=propensity,
                 target=_parse_target(target),
                 request=request,
-                place=place or ("position" if request and "position" in known else None),
+                place=place,
                 predicted=predicted,
                 expected=expected,
             ),
         )
-        found = estimate_reward(choices, confidence)
-    warnings = [*coverage.warnings, *found.warnings]
+        estimates = estimate_reward(choices, confidence)
+
+    warnings = [*coverage.warnings, *estimates.warnings]
     if as_json:
         typer.echo(
-            json.dumps(asdict(found) | coverage._asdict() | {"warnings": warnings}, indent=2)
+            json.dumps(asdict(estimates) | coverage._asdict() | {"warnings": warnings}, indent=2)
         )
     else:
-        _print_estimates(found, coverage.left_out, reward, confidence)
+        _print_estimates(estimates, coverage.left_out, reward, confidence)
     for warning in warnings:
         typer.echo(warning, err=True)
 
 
 def _model_columns(
-    given: str | None, target: str, known: frozenset[str]
+    option: str | None, target: str, columns: frozenset[str]
 ) -> tuple[str | None, str | None]:
+    """Return the columns with the predicted rewards of the logged choice and of the target policy."""
     from trilith.tools.evaluation.choice_log import SERVED_SCORES
 
-    if given is None:
-        is_logged = target == "greedy" and known.issuperset(SERVED_SCORES)
+    if option is None:
+        is_logged = target == "greedy" and columns.issuperset(SERVED_SCORES)
         return SERVED_SCORES if is_logged else (None, None)
-    predicted, comma, expected = given.partition(",")
+    predicted, comma, expected = option.partition(",")
     if not comma:
         raise typer.BadParameter(
-            f"--model needs two comma-separated columns, such as score,greedy_score, but got {given}"
+            f"--model needs two comma-separated columns, such as score,greedy_score, but got {option}"
         )
     return predicted, expected
 
 
 def _parse_target(target: str) -> str | float:
     try:
-        found = float(target)
+        probability = float(target)
     except ValueError:
         return target
-    if not 0 <= found <= 1:
+    if not 0 <= probability <= 1:
         raise typer.BadParameter(
             f"--target {target} is not a probability; give a number from 0 to 1, or a column name"
         )
-    return found
+    return probability
 
 
-def _print_estimates(found: Estimates, left_out: int, reward: str, confidence: float) -> None:
+def _print_estimates(estimates: Estimates, left_out: int, reward: str, confidence: float) -> None:
     from rich.table import Table
 
     from trilith.cli.terminal.console import make_console
 
     table = Table("", f"{reward} per request", f"{100 * confidence:g} % interval")
     rows = {
-        "logging policy": found.logged,
-        "target policy, importance weighted (IPS)": found.ips,
-        "  self-normalized (SNIPS)": found.snips,
-        "  doubly robust": found.doubly_robust,
+        "logging policy": estimates.logged,
+        "target policy, importance weighted (IPS)": estimates.ips,
+        "  self-normalized (SNIPS)": estimates.snips,
+        "  doubly robust": estimates.doubly_robust,
     }
     for name, estimate in rows.items():
         if estimate is not None:
             table.add_row(
                 name, f"{estimate.value:.5f}", f"{estimate.low:.5f} to {estimate.high:.5f}"
             )
+
     screen = make_console()
-    if found.effective < 1:
-        screen.print(f"{reward} per request: {found.logged.value:.5f} under the logging policy")
+    if estimates.effective < 1:
+        screen.print(f"{reward} per request: {estimates.logged.value:.5f} under the logging policy")
         screen.print(
             "no logged choice matches the target policy, so its reward cannot be estimated from this log"
         )
         return
     screen.print(table)
-    screen.print(f"{found.requests:,} requests, effective sample size {found.effective:,.0f}")
+    screen.print(
+        f"{estimates.requests:,} requests, effective sample size {estimates.effective:,.0f}"
+    )
     if left_out:
         screen.print(f"left out: {left_out:,} rows with a missing or invalid value")

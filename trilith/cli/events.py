@@ -80,7 +80,7 @@ def append(
         from trilith.cli.terminal.console import make_console
         from trilith.ingest.events_service.client import EventsClient
 
-        left_out = _SkippedRecords()
+        skipped = _SkippedRecords()
         appended = 0
         step = f"appending to {formatting.shorten(stream, 40)}"
         with (
@@ -94,15 +94,17 @@ def append(
                     soft_wrap=True,
                     markup=False,
                 )
-            records = _read_stdin(left_out) if file == "-" else _read_batches(file, kind, left_out)
+
+            records = _read_stdin(skipped) if file == "-" else _read_batches(file, kind, skipped)
             for item in records:
                 client.append(stream, item)
                 appended += 1 if isinstance(item, dict) else item.num_rows
                 if not isinstance(item, dict) or appended % _REPORTED_EVERY == 0:
                     line.update(f"{step}: {appended:,} records")
+
     typer.echo(f"{stream}: {appended:,} records appended", err=True)
-    if left_out.count:
-        typer.echo("\n".join([*left_out.examples, f"{left_out.count:,} left out"]), err=True)
+    if skipped.count:
+        typer.echo("\n".join([*skipped.examples, f"{skipped.count:,} left out"]), err=True)
         raise typer.Exit(Exit.UNUSABLE)
 
 
@@ -119,7 +121,7 @@ class _SkippedRecords:
             self.examples.append(f"record {number:,}: {reason}: {record[:_SHOWN_CHARS]}")
 
 
-def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
+def _read_stdin(skipped: _SkippedRecords) -> Iterator[dict[str, Any]]:
     from trilith.ingest.sources.formats.json_records import parse_object_leniently
     from trilith.ingest.sources.text.object_lines import iter_json_records
     from trilith.ingest.sources.text.records import printable_text
@@ -131,11 +133,11 @@ def _read_stdin(left_out: _SkippedRecords) -> Iterator[dict[str, Any]]:
             yield value
         else:
             reason = value if isinstance(value, str) else "an empty JSON object"
-            left_out.add(number, reason, printable_text(record))
+            skipped.add(number, reason, printable_text(record))
 
 
 def _read_batches(
-    path: str, kind: str | None, left_out: _SkippedRecords
+    path: str, kind: str | None, skipped: _SkippedRecords
 ) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.file_access.files import find_files
     from trilith.job.opening.file import all_columns_reader
@@ -143,7 +145,7 @@ def _read_batches(
     for file in find_files(path):
         for chunk in all_columns_reader(file, kind).read(file, 0):
             for record in chunk.rejected:
-                left_out.add(record.offset, record.reason, record.record)
+                skipped.add(record.offset, record.reason, record.record)
             if chunk.columns.num_rows:
                 yield chunk.columns
 
@@ -180,6 +182,7 @@ def serve(
             raise typer.BadParameter(
                 f"cannot create the folder {folder}: {error.strerror}; give another path"
             ) from error
+
         tokens = [] if access.token is None else [token_source(access.token)]
         with (
             StopOnSignal(reloads=True) as signals,
@@ -202,18 +205,21 @@ def status(
       trilith events status events --json
     """
     with exit_on_error(str(folder)):
-        found = _describe_streams(folder)
+        streams = _describe_streams(folder)
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(streams, indent=2))
         return
+
     from rich.table import Table
 
     from trilith.base import formatting
     from trilith.cli.terminal.console import make_console
 
     table = Table("stream", "first", "end", "size", "needed by")
-    for name, stream in found.items():
-        consumers = ", ".join(f"{who} from {at:,}" for who, at in stream["consumers"].items())
+    for name, stream in streams.items():
+        consumers = ", ".join(
+            f"{consumer} from {offset:,}" for consumer, offset in stream["consumers"].items()
+        )
         size = formatting.format_bytes(stream["bytes"])
         table.add_row(name, f"{stream['first']:,}", f"{stream['end']:,}", size, consumers)
     make_console().print(table)
@@ -237,16 +243,17 @@ def _describe_streams(folder: Path) -> dict[str, dict[str, Any]]:
     )
     if not names:
         raise SourceError(folder.name, 0, f"{folder} holds no streams; check the path")
-    found = {}
+
+    streams = {}
     for name in names:
         log = LogReader(folder / name)
-        found[name] = {
+        streams[name] = {
             "first": log.first_offset,
             "end": log.durable_end().end,
             "bytes": sum(segment.path.stat().st_size for segment in list_segments(log.folder)),
             "consumers": dict(committed_offsets(log.folder)),
         }
-    return found
+    return streams
 
 
 @events_app.command()
@@ -278,6 +285,7 @@ def tail(
             name: source.read(name, max(0, source.count_records(name) - records))
             for name in source.partitions()
         }
+
         while True:
             for reader in readers.values():
                 for chunk in takewhile(lambda chunk: not chunk.is_idle_marker, reader):

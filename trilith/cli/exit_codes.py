@@ -38,7 +38,7 @@ EXIT_CODES = (
 
 
 # The maximum length of a path in a message.
-_SHOWN = 200
+_MAX_PATH_CHARS = 200
 
 
 @contextmanager
@@ -74,8 +74,8 @@ def exit_on_error(subject: str, *, as_json: bool = False) -> Iterator[None]:
     except OSError as error:
         if error.filename is None:
             raise
-        reported = f"{str(error.filename)[:_SHOWN]} cannot be used: {error.strerror}"
-        fail(f"{subject}: {reported}", Exit.FAILED, error, as_json=as_json)
+        problem = f"{str(error.filename)[:_MAX_PATH_CHARS]} cannot be used: {error.strerror}"
+        fail(f"{subject}: {problem}", Exit.FAILED, error, as_json=as_json)
 
 
 def fail(message: str, code: int, error: Exception, *, as_json: bool, prefix: str = "") -> NoReturn:

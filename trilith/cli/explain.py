@@ -15,6 +15,8 @@ from trilith.cli.terminal.access_options import AccessOptions, with_access_optio
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from rich.table import Table
+
     from trilith.job.model_spec import ModelSpec
     from trilith.job.plan import JobConfig
     from trilith.model.explanation import Contribution
@@ -103,6 +105,7 @@ def explain(
             "--target cannot be combined with --slot, --store, --epoch or --snapshot. To list the top "
             "IDs of a running job, use ps-admin inspect slot N --heaviest"
         )
+
     with (
         exit_on_error(str(job_file), as_json=as_json),
         on_first_compile(lambda line: typer.echo(line, err=True)),
@@ -117,12 +120,13 @@ def explain(
         if slot is not None:
             _show_largest_weights(plan, slot, rows, epoch, as_json=as_json)
             return
+
         slate = _parse_slate(plan, context or [], candidate or [], beside or [])
         if target:
-            found = _explain_from_server(slate, target, label, access)
+            prediction = _explain_from_server(slate, target, label, access)
         else:
-            found = _explain_from_store(plan, slate, epoch, label)
-        _print_explanation(plan, slate, found, label, as_json=as_json)
+            prediction = _explain_from_store(plan, slate, epoch, label)
+        _print_explanation(plan, slate, prediction, label, as_json=as_json)
 
 
 class _Slate(NamedTuple):
@@ -142,7 +146,7 @@ def _parse_slate(
 
     features = plan.examples.features
     fields = input_fields(features)
-    others = [candidate for given in beside for candidate in parse_candidates(given, fields)]
+    others = [candidate for argument in beside for candidate in parse_candidates(argument, fields)]
     if features.statistics is None or not features.statistics.has_slate_statistics:
         others = []
     elif not others:
@@ -155,18 +159,18 @@ def _parse_slate(
 
 
 def _print_explanation(
-    plan: ModelSpec, slate: _Slate, found: ExplainedPrediction, label: str, *, as_json: bool
+    plan: ModelSpec, slate: _Slate, prediction: ExplainedPrediction, label: str, *, as_json: bool
 ) -> None:
     from trilith.cli.predict import version_text
     from trilith.cli.terminal.console import make_console
 
     example = {**slate.context, **slate.candidate}
     if as_json:
-        typer.echo(json.dumps(_explanation_to_json(plan, example, found), indent=2))
+        typer.echo(json.dumps(_explanation_to_json(plan, example, prediction), indent=2))
         return
     screen = make_console()
-    screen.print(_contributions_table(plan, example, found, label))
-    screen.print(version_text(found), style="dim", soft_wrap=True)
+    screen.print(_contributions_table(plan, example, prediction, label))
+    screen.print(version_text(prediction), style="dim", soft_wrap=True)
 
 
 def _explain_from_server(
@@ -206,13 +210,10 @@ def _display_values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dic
         feature = features[name]
         if feature.reads == "features":
             return " × ".join(map(display_value, feature.member_names))
-        # Time features and features filled in from the stream read no column.
-        without = "now" if feature.reads == "time" else "from the stream"
-        unsaid = "missing" if feature.attribute_of is None else "last known value"
-        return (
-            " × ".join(format_value(values.get(name)) or unsaid for name in feature.columns)
-            or without
-        )
+        if not feature.columns:
+            return "now" if feature.reads == "time" else "from the stream"
+        absent = "missing" if feature.attribute_of is None else "last known value"
+        return " × ".join(format_value(values.get(column)) or absent for column in feature.columns)
 
     return {name: display_value(name) for name in features}
 
@@ -228,9 +229,10 @@ def _computed_features(
     spec = plan.examples.features
     if not spec.computed:
         return {}
+
     rules = QueryRules(input_fields(spec), max_candidates=1)
     query = read_query(row_wise_request({}, [example]), rules, now_us=0)
-    found = [
+    batches = [
         batch
         for batch in spec.with_computed_columns(query.candidates, query.context)
         if batch is not None
@@ -238,7 +240,7 @@ def _computed_features(
     return {
         column.name: python_value(batch.column(column.name)[0])
         for column in spec.computed
-        for batch in found
+        for batch in batches
         if column.name in batch.schema.names
     }
 
@@ -246,7 +248,7 @@ def _computed_features(
 def _group_contributions(
     plan: ModelSpec, contributions: Sequence[Contribution]
 ) -> list[tuple[Contribution, int]]:
-    """Sum the contributions of the statistics of each ID feature or pair, and return each sum's size.
+    """Sum the contributions of the statistics of each ID feature or pair, and return each sum with its number of terms.
 
     Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
     """
@@ -256,34 +258,42 @@ def _group_contributions(
     spec = plan.examples.features
     if not spec.counted_feature_names:
         return [(contribution, 1) for contribution in contributions]
-    own = {feature.name for feature in spec.features if not isinstance(feature, Statistic)}
+
+    ungrouped = {feature.name for feature in spec.features if not isinstance(feature, Statistic)}
     ids = {
         *(feature.name for feature in spec.fid_features),
         *(spec.pair_counts.key_features if spec.pair_counts else ()),
     }
-    pairs = [f"{first}{sign}{other}" for first in ids for other in ids for sign in (" & ", " > ")]
-    counted = sorted([*ids, *pairs], key=len, reverse=True)
-    found: dict[str, tuple[Contribution, int]] = {}
+    pairs = [
+        f"{first}{separator}{other}"
+        for first in ids
+        for other in ids
+        for separator in (" & ", " > ")
+    ]
+    # A pair's name starts with the name of its first feature, so pairs must match first.
+    longest_first = sorted([*ids, *pairs], key=len, reverse=True)
+
+    groups: dict[str, tuple[Contribution, int]] = {}
     for contribution in contributions:
         name = contribution.feature
-        if name not in own:
-            of = next((key for key in counted if name.startswith(f"{key} ")), "page")
-            name = f"{of}, as counted"
-        before, count = found.get(name, (Contribution(name, 0.0, 0.0), 0))
-        together = before.together + contribution.together
-        found[name] = Contribution(name, before.alone + contribution.alone, together), count + 1
-    return list(found.values())
+        if name not in ungrouped:
+            subject = next((key for key in longest_first if name.startswith(f"{key} ")), "page")
+            name = f"{subject}, as counted"
+        total, count = groups.get(name, (Contribution(name, 0.0, 0.0), 0))
+        together = total.together + contribution.together
+        groups[name] = Contribution(name, total.alone + contribution.alone, together), count + 1
+    return list(groups.values())
 
 
 def _explanation_to_json(
-    plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction
+    plan: ModelSpec, example: Mapping[str, FeatureValue], prediction: ExplainedPrediction
 ) -> dict[str, Any]:
     from trilith.cli.predict import version_json
 
-    explanation = found.explanation
+    explanation = prediction.explanation
     values = _display_values(plan, example)
     return {
-        "probability": found.probability,
+        "probability": prediction.probability,
         "logit": explanation.logit,
         "baseline": explanation.baseline,
         "contributions": [
@@ -293,33 +303,39 @@ def _explanation_to_json(
                 "contribution": contribution.total,
                 "alone": contribution.alone,
                 "together": contribution.together,
-                "unknown_fids": found.unknown_fids.get(contribution.feature, 0),
+                "unknown_fids": prediction.unknown_fids.get(contribution.feature, 0),
             }
             for contribution, _ in _group_contributions(plan, explanation.contributions)
         ],
-        **version_json(found),
+        **version_json(prediction),
     }
 
 
 def _contributions_table(
-    plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction, label: str
-) -> Any:
+    plan: ModelSpec,
+    example: Mapping[str, FeatureValue],
+    prediction: ExplainedPrediction,
+    label: str,
+) -> Table:
     from rich.table import Table
 
     from trilith.base import formatting
 
-    explanation = found.explanation
+    explanation = prediction.explanation
     values = _display_values(plan, example)
     table = Table("feature", "value", show_footer=True)
     table.columns[0].footer = "logit"
-    table.columns[1].footer = f"{label or plan.examples.output_names[0]} {found.probability:.4f}"
+    table.columns[
+        1
+    ].footer = f"{label or plan.examples.output_names[0]} {prediction.probability:.4f}"
     table.add_column("contribution", justify="right", footer=f"{explanation.logit:+.4f}")
     table.add_column("alone", justify="right")
     table.add_column("together", justify="right")
+
     table.add_row("", "no feature is known", f"{explanation.baseline:+.4f}", "", "")
     grouped = _group_contributions(plan, explanation.contributions)
     for contribution, count in sorted(grouped, key=lambda pair: -abs(pair[0].total)):
-        unknown = " (no embedding)" if found.unknown_fids.get(contribution.feature) else ""
+        unknown = " (no embedding)" if prediction.unknown_fids.get(contribution.feature) else ""
         value = (
             values.get(contribution.feature)
             or f"{formatting.format_count(count, 'number')} of the stream"
@@ -348,19 +364,20 @@ def _show_largest_weights(
     store = OfflineStore.open(plan.store.url)
     manifest = store.manifest(epoch)
     number = _resolve_slot(slot, manifest.description.features or ())
-    found = store.inspect_slot(number, None, rows, "weight", at=str(manifest.at.epoch))
+    slots = store.inspect_slot(number, None, rows, "weight", at=str(manifest.at.epoch))
     if as_json:
-        typer.echo(json.dumps(slots_to_json(found), indent=2))
+        typer.echo(json.dumps(slots_to_json(slots), indent=2))
         return
+
     # A model with its own uncertainty stores sums of evidence instead of weights.
-    has_weight = (model := plan.make_model()).leading_zeros > 0 and core_uncertainty_fn(
-        model
-    ) is None
-    for inspected in found:
+    model = plan.make_model()
+    has_linear_weight = model.leading_zeros > 0
+    has_weight = has_linear_weight and core_uncertainty_fn(model) is None
+    for inspected in slots:
         make_console().print(_largest_weights_table(inspected, has_weight=has_weight))
 
 
-def _largest_weights_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
+def _largest_weights_table(slot: InspectedSlot, *, has_weight: bool) -> Table:
     import math
 
     from rich.table import Table

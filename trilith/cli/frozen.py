@@ -55,6 +55,8 @@ PartAddresses = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class FrozenOptions:
+    """The command-line options of `serve --frozen`."""
+
     checkpoint: str | None
     listen: str | None
     part: str | None = None
@@ -69,7 +71,7 @@ def serve_frozen(
     from trilith.cli.run_setup import load_job_for_serving
 
     # With --listen or --part, do not open the job file's ports for predictions.
-    replicas = int(options.listen is None and options.part is None)
+    replicas = 1 if options.listen is None and options.part is None else 0
     with load_job_for_serving(job_file, http=options.http, replicas=replicas) as job:
         from trilith.job.planner import resolve_job_config
         from trilith.job.schema.compatibility import require_compatible
@@ -100,19 +102,27 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     config = with_events_endpoint(plan.serve, plan)
     if options.listen is not None and options.http is None:
         config = replace(config, http_port=None)  # that port belongs to the job's own server
+
     part = None
     if options.part is not None:
         try:
             part = Part.parse(options.part)
         except ConfigError as error:
             raise typer.BadParameter(f"--part: {error}") from error
-    addresses = [_parse_addresses(part) for part in options.parts or ()]
+    addresses = [_parse_addresses(argument) for argument in options.parts or ()]
     if part is not None and addresses:
         raise typer.BadParameter(
             "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
             "the servers that clients call"
         )
-    buckets = part.buckets if part else NO_BUCKETS if addresses else None
+
+    if part is not None:
+        buckets = part.buckets
+    elif addresses:
+        buckets = NO_BUCKETS  # other servers hold all embeddings
+    else:
+        buckets = None  # this server holds them all
+
     # Without training, there is no progress for a live panel to show.
     with (
         StopOnSignal(reloads=True) as signals,
@@ -124,45 +134,49 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
             plan, plan.store_url, options.checkpoint, reporter.notify, is_served=True
         )
         replica = checkpoint.read_replica(clock, shared=config.is_multiprocess, buckets=buckets)
-        with ExitStack() as ends:
+
+        with ExitStack() as cleanup:
             forget = partial(replica.forget, checkpoint.spec.examples.features)
-            ends.enter_context(follow_deletions(lambda: checkpoint.location, forget))
+            cleanup.enter_context(follow_deletions(lambda: checkpoint.location, forget))
+
             server: AnyServer | RowsServer
             if part is not None:
                 server = _serve_rows(replica, part, config, options.listen)
-                what = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
+                activity = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
             else:
-                others = (
-                    _connect_embedding_shards(replica, addresses, config) if addresses else None
-                )
-                predictor = checkpoint.spec.predictor(replica, clock, others)
+                other_parts = _connect_parts(replica, addresses, config) if addresses else None
+                predictor = checkpoint.spec.predictor(replica, clock, other_parts)
                 refresh = partial(refresh_withdrawals, checkpoint.location, predictor.withdrawals)
                 refresh()
                 poll_in_background(refresh, signals.stop)
-                if others is not None:
+
+                if other_parts is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)
                     reporter.show_step("waiting for the parts")
-                    ends.callback(others.close)
-                    if not others.wait_reachable(
+                    cleanup.callback(other_parts.close)
+                    if not other_parts.wait_reachable(
                         signals.stop, reporter.notify, predictor.warm_up_model
                     ):
                         return
                 else:
                     reporter.show_step("preparing the model")
                     run_unless_stopped(predictor.warm_up_model, signals.stop)
+
                 server = _start_server(predictor, config, options.listen)
                 if url := http_url(server):
                     reporter.notify(AddressMessage(f"serving HTTP at {url}"))
-                what = f"serving {plan.name}"
-            ends.callback(server.stop)
+                activity = f"serving {plan.name}"
+            cleanup.callback(server.stop)
+
             version = replica.version()
-            fresh = describe_freshness(version, version.staleness_s(clock.now_us()))
+            freshness = describe_freshness(version, version.staleness_s(clock.now_us()))
             reporter.notify(
                 AddressMessage(
-                    f"{what} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {fresh}; Ctrl-C stops"
+                    f"{activity} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {freshness}; Ctrl-C stops"
                 )
             )
+
             signals.stop.wait()
             reporter.notify(
                 RoutineMessage(
@@ -203,19 +217,19 @@ def _with_listen_address(config: ServingConfig, listen: str) -> ServingConfig:
     return replace(config, host=host, port=int(port), metrics_port=None)
 
 
-def _parse_addresses(given: str) -> list[str]:
+def _parse_addresses(argument: str) -> list[str]:
     from trilith.base.rpc.addresses import is_host_port
 
-    found = [part.strip() for part in given.split(",")]
-    for address in found:
+    addresses = [part.strip() for part in argument.split(",")]
+    for address in addresses:
         if not is_host_port(address):
             raise typer.BadParameter(
-                f"--parts {given}: {address!r} is not HOST:PORT; for instance --parts a:8501,b:8501 --parts c:8501"
+                f"--parts {argument}: {address!r} is not HOST:PORT; for instance --parts a:8501,b:8501 --parts c:8501"
             )
-    return found
+    return addresses
 
 
-def _connect_embedding_shards(
+def _connect_parts(
     replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
 ) -> OtherParts:
     """Connect a replica to the embedding servers, using the job's own token and TLS settings."""

@@ -154,35 +154,40 @@ def sync(
     with _connect(job, as_json=as_json) as served:
         served.status.update(f"reading {file.name}")
         batches = [*read_catalog(served.job, file, may_skip=keep_missing)]
-        exported = np.concatenate(
-            [
-                np.empty(0, np.int64),
-                *(
-                    served.items.to_updates(part).items
-                    for part in served.records(batches, "checking")
-                ),
-            ]
-        )
+        id_parts = [
+            served.items.to_updates(part).items for part in served.records(batches, "checking")
+        ]
+        exported_ids = np.concatenate([np.empty(0, np.int64), *id_parts])
+
         served.status.update("listing the job's items")
         with served.servers(target) as servers:
             names = [*servers.list_items()]
-        known = served.items.identities(names)
-        missing = (
-            [] if keep_missing else [names[at] for at in np.flatnonzero(~np.isin(known, exported))]
-        )
-        updated = int(np.isin(exported, known).sum())
-        report = {"added": len(exported) - updated, "updated": updated, "withdrawn": len(missing)}
+        served_ids = served.items.identities(names)
+
+        missing = []
+        if not keep_missing:
+            missing = [names[index] for index in np.flatnonzero(~np.isin(served_ids, exported_ids))]
+        updated = int(np.isin(exported_ids, served_ids).sum())
+        report = {
+            "added": len(exported_ids) - updated,
+            "updated": updated,
+            "withdrawn": len(missing),
+        }
+
         examples = f"such as {', '.join(missing[:_IDS_SHOWN])}"
-        if len(missing) > ask_above * len(names) and not (yes or dry_run):
+        withdraws_many = len(missing) > ask_above * len(names)
+        if withdraws_many and not (yes or dry_run):
             served.status.stop()
             _confirm(f"{file} lacks {len(missing):,} of the job's {len(names):,} items, {examples}")
             served.status.start()
+
         if not dry_run:
             with served.events(events) as client:
                 client.update_items(
                     record for part in served.records(batches, "sending") for record in part
                 )
                 client.withdraw_items(missing, until_updated=True)
+
     if as_json:
         typer.echo(json.dumps({**report, "dry_run": dry_run, "withdrawn_items": missing}))
     else:
@@ -237,10 +242,13 @@ class _ServedJob:
             OfflineStore.open(store).change_withdrawals(change(self.items.identities(items)))
             typer.echo("the job is not running, so the change was saved to its store", err=True)
             return
+
         if self._config.events is not None or admin is None:
             with self.events(events) as client:
-                (client.restore_items if restore else client.withdraw_items)(items)
+                send = client.restore_items if restore else client.withdraw_items
+                send(items)
             return
+
         address = admin.listen if store is None else OfflineStore.open(store).admin_address()
         if address is None:
             raise SpecError("the job is not running; start it with trilith serve")
@@ -252,7 +260,8 @@ class _ServedJob:
     def _is_stopped(self, store: str) -> bool:
         from trilith.cluster.admin.offline import OfflineStore
 
-        # The job may run with another store, or with one that this machine cannot read.
+        # Try the events service first, because the job may run with another store, or with one that
+        # this machine cannot read.
         with suppress(TrilithError), self.events(None, _PROBE_S):
             return False
         with suppress(TrilithError):

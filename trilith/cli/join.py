@@ -48,9 +48,11 @@ def join(
       trilith join my-job.yaml
       trilith join my-job.yaml --part 2/4
     """
-    number, slash, parts = part.partition("/")
-    if not (slash and number.isdecimal() and parts.isdecimal() and 1 <= int(number) <= int(parts)):
+    number, _, parts = part.partition("/")
+    is_fraction = number.isdecimal() and parts.isdecimal()
+    if not (is_fraction and 1 <= int(number) <= int(parts)):
         raise typer.BadParameter(f"--part {part}: give K/N, as in 2/4, with K from 1 to N")
+
     from trilith.base.clock import SystemClock
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import SinkError, SourceError
@@ -86,14 +88,18 @@ def join(
                     process.run(signals.stop, report_progress)
                 break
             except (SinkError, SourceError) as error:
-                if kafka is None or (isinstance(error, SourceError) and not error.is_outage):
+                is_permanent = isinstance(error, SourceError) and not error.is_outage
+                if kafka is None or is_permanent:
                     raise
+
                 now_s = clock.monotonic_s()
-                give_up_s = now_s + kafka.max_outage if give_up_s is None else give_up_s
+                if give_up_s is None:  # the outage has just begun
+                    give_up_s = now_s + kafka.max_outage
                 if now_s >= give_up_s or signals.stop.wait(_RETRY_S):
                     raise
                 waiting = f"retrying for {give_up_s - now_s:,.0f} s more (join.kafka.max_outage)"
                 typer.echo(f"{job_file}: {error}; {waiting}", err=True)
+
         if not quiet:
             typer.echo(f"{job_file}: stopped\n{_format_progress(process)}", err=True)
 
@@ -103,7 +109,7 @@ def _format_progress(process: JoinerProcess) -> str:
     from trilith.base.formatting import pack_lines
 
     counts = process.counts
-    reported = {
+    counts_by_label = {
         "impressions": counts.impressions,
         "examples": counts.examples,
         "waiting": process.waiting_count,
@@ -120,6 +126,10 @@ def _format_progress(process: JoinerProcess) -> str:
         "reports missing": counts.reports_missing,
         "reports unmatched": counts.reports_unmatched,
     }
-    always = {"impressions", "examples", "waiting", "actions"}
-    fields = [f"{n:,} {what}" for what, n in reported.items() if n or what in always]
+    always_shown = {"impressions", "examples", "waiting", "actions"}
+    fields = [
+        f"{count:,} {label}"
+        for label, count in counts_by_label.items()
+        if count or label in always_shown
+    ]
     return "\n".join(pack_lines(fields, separator=", "))

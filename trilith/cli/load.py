@@ -119,16 +119,20 @@ def load(
         settings = LoadSettings(
             rate, parse_seconds(duration), parse_seconds(deadline), callers, arrivals, seed
         )
+
         retries = None if retry else RetrySettings(rounds=1)
         with (
             PredictClient(target, retry=retries, token=access.token, tls=access.tls) as client,
             StopOnSignal() as signals,
         ):
-            most = _MOST_REQUESTS if ramp else min(_MOST_REQUESTS, ceil(rate * settings.duration_s))
-            made = _build_requests(
-                client, requests, SyntheticRequests(candidates, shared, ids), most, seed
+            max_requests = (
+                _MOST_REQUESTS if ramp else min(_MOST_REQUESTS, ceil(rate * settings.duration_s))
             )
-            steps = _run_load_tests(client, made, settings, ramp, signals)
+            messages = _build_requests(
+                client, requests, SyntheticRequests(candidates, shared, ids), max_requests, seed
+            )
+            steps = _run_load_tests(client, messages, settings, ramp, signals)
+
         if not steps:
             raise typer.Exit(signals.exit_code)
         chosen = best_passing_step(steps) or steps[-1]
@@ -140,9 +144,13 @@ def load(
 
 
 def _build_requests(
-    client: PredictClient, log: str | None, synthetic: SyntheticRequests, most: int, seed: int
+    client: PredictClient,
+    log: str | None,
+    synthetic: SyntheticRequests,
+    max_requests: int,
+    seed: int,
 ) -> list[pb.PredictRequest]:
-    """Build the load test's requests, at most `most` if synthetic, and send the first as a check."""
+    """Build the load test's requests, at most `max_requests` if synthetic, and send the first as a check."""
     import numpy as np
 
     from trilith.cli.terminal.console import make_console
@@ -150,29 +158,31 @@ def _build_requests(
 
     with make_console(stderr=True).status("building requests", spinner="line"):
         features = client.get_model(timeout_s=_FIRST_S).features
-        made: list[pb.PredictRequest] = []
-        size = 0
-        for request in (
-            synthetic.generate(features, np.random.default_rng(seed))
-            if log is None
-            else read_requests(log, features, synthetic.candidates)
-        ):
+        if log is None:
+            source = synthetic.generate(features, np.random.default_rng(seed))
+        else:
+            source = read_requests(log, features, synthetic.candidates)
+
+        requests: list[pb.PredictRequest] = []
+        total_bytes = 0
+        for request in source:
             request.dry_run = True
-            made.append(request)
-            size += request.ByteSize()
-            if size > _MOST_BYTES or (log is None and len(made) == most):
+            requests.append(request)
+            total_bytes += request.ByteSize()
+            if total_bytes > _MOST_BYTES or (log is None and len(requests) == max_requests):
                 break
-        if not made:
+
+        if not requests:
             raise SourceSpecError(f"{log} has no requests")
-        client.send(made[0], timeout_s=_FIRST_S)
-    return made
+        client.send(requests[0], timeout_s=_FIRST_S)
+    return requests
 
 
 def _run_load_tests(
     client: PredictClient,
-    made: list[pb.PredictRequest],
+    requests: list[pb.PredictRequest],
     settings: LoadSettings,
-    wanted: float | None,
+    target_percent: float | None,
     signals: StopOnSignal,
 ) -> list[RampStep]:
     """Run one load test, or several at increasing rates. An interrupted rate is left out of the results."""
@@ -186,18 +196,20 @@ def _run_load_tests(
     with make_console(stderr=True).status("", spinner="line") as line:
 
         def measure_at_rate(rate_per_s: float) -> Recording:
-            of = replace(settings, rate_per_s=rate_per_s)
+            step_settings = replace(settings, rate_per_s=rate_per_s)
             return run_load_test(
                 client,
-                made,
-                of,
+                requests,
+                step_settings,
                 clock=clock,
                 stop=signals.stop,
                 on_progress=lambda now_s, recording: line.update(
-                    format_progress(of, now_s, recording)
+                    format_progress(step_settings, now_s, recording)
                 ),
             )
 
-        if wanted is None:
+        if target_percent is None:
             return [build_ramp_step(settings.rate_per_s, measure_at_rate(settings.rate_per_s), 1.0)]
-        return find_max_rate(measure_at_rate, settings.rate_per_s, wanted / 100, signals.stop)
+        return find_max_rate(
+            measure_at_rate, settings.rate_per_s, target_percent / 100, signals.stop
+        )

@@ -34,7 +34,9 @@ def format_progress(settings: LoadSettings, now_s: float, recording: Recording) 
     statuses = np.array(recording.statuses[begin:end])
     took_ms = (recording.ended_s - recording.due_s)[begin:end][statuses == OK] * 1e3
     p99 = float(np.percentile(took_ms, 99)) if len(took_ms) else None
-    failed = int(((statuses != OK) & (statuses != "")).sum())
+    is_completed = statuses != ""
+    failed = np.count_nonzero(is_completed & (statuses != OK))
+
     return (
         f"{settings.rate_per_s:,.4g}/s for {formatting.format_elapsed(settings.duration_s)}, {formatting.format_elapsed(max(now_s, 0.0))} so far: "
         f"p99 {format_milliseconds(p99)}, {failed:,} failed"
@@ -51,15 +53,16 @@ def print_load_results(
 ) -> None:
     """Print the results of a load test. For a ramp, also print every step and the highest passing rate."""
     if as_json:
-        found = chosen.load.as_json()
+        results = chosen.load.as_json()
         if ramp is not None:
-            found["highest_per_s"] = chosen.rate_per_s if chosen.holds else None
-            found["ramp"] = [
+            results["highest_per_s"] = chosen.rate_per_s if chosen.holds else None
+            results["ramp"] = [
                 {"rate_per_s": step.rate_per_s, "holds": step.holds, **step.load.as_json()}
                 for step in steps
             ]
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(results, indent=2))
         return
+
     screen = make_console()
     if ramp is not None:
         screen.print(_ramp_table(steps))
@@ -68,6 +71,8 @@ def print_load_results(
     screen.print(_results_table(chosen.load))
     for status, fault in chosen.load.faults.items():
         screen.print(f"{status}: {fault}", style="dim")
+
+    # The warning of a failed step comes first, because it may explain the ramp's limit.
     warning = next(
         (step.load.warning for step in steps if not step.holds and step.load.warning), ""
     )
@@ -92,6 +97,7 @@ def _results_table(load: LoadSummary) -> Table:
     table = Table(show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
+
     table.add_row("requests", f"{load.requests:,}")
     table.add_row("asked", formatting.format_rate(load.asked_per_s))
     table.add_row("answered", formatting.format_rate(load.answered_per_s))
@@ -100,6 +106,7 @@ def _results_table(load: LoadSummary) -> Table:
     table.add_row("failed", f"{sum(load.failed.values()):,}")
     for status, number in load.failed.items():
         table.add_row(f"  {status}", f"{number:,}")
+
     if load.epochs is not None:
         table.add_row("age of the weights p50", formatting.format_elapsed(load.staleness_s["p50"]))
         table.add_row("  max", formatting.format_elapsed(load.staleness_s["max"]))

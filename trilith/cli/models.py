@@ -62,8 +62,8 @@ def list_(session: Session) -> None:
     """
     job = session.job_client()
     with show_progress("reading the metrics of all models"):
-        found = job.models()
-    session.show(found, lambda: _models_table(found))
+        models = job.models()
+    session.show(models, lambda: _models_table(models))
 
 
 @models_app.command()
@@ -111,11 +111,15 @@ def add(
         folder=str(job.document.folder.absolute()),
         store=store,
     )
-    running = session.job_client()
-    wanted = _parse_share(share)
-    change = partial(running.add_model, source, wanted, new_columns=new_columns)
+
+    client = session.job_client()
+    fraction = _parse_share(share)
+    change = partial(client.add_model, source, fraction, new_columns=new_columns)
     _change_models(
-        session, operation_names.add_model_label(source.file, wanted), f"adding {job.name}", change
+        session,
+        operation_names.add_model_label(source.file, fraction),
+        f"adding {job.name}",
+        change,
     )
 
 
@@ -134,11 +138,11 @@ def share_(
       trilith models share candidate 0%
     """
     job = session.job_client()
-    wanted = _parse_share(share)
-    change = partial(job.share_model, name, wanted)
+    fraction = _parse_share(share)
+    change = partial(job.share_model, name, fraction)
     _change_models(
         session,
-        operation_names.share_model_label(name, wanted),
+        operation_names.share_model_label(name, fraction),
         f"changing the share of {name}",
         change,
     )
@@ -190,11 +194,11 @@ def promote(
 
 
 def _change_models(
-    session: Session, name: str, what: str, change: Callable[[], list[ServedModel]]
+    session: Session, name: str, progress_text: str, change: Callable[[], list[ServedModel]]
 ) -> None:
     """Run an operation as run_operation() does, and show the models that are served afterward."""
-    found = run_operation(session.job_client(), name, what, change)
-    session.show(found, lambda: _models_table(found))
+    models = run_operation(session.job_client(), name, progress_text, change)
+    session.show(models, lambda: _models_table(models))
 
 
 def _parse_share(text: str) -> float:
@@ -205,46 +209,56 @@ def _parse_share(text: str) -> float:
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
-    from trilith.base import formatting
-    from trilith.cli.admin.screen import describe_trainer, format_percentage, make_table
+    """Render the served models. A group of columns appears only if some model has values for it."""
+    from trilith.cli.admin.screen import describe_trainer, make_table
 
-    columns = ["share", "ready", "behind", "answers"]
-    has_scores = any(model.score is not None for model in models)
-    is_ranked = any(model.score and model.score.loss_name for model in models)
+    headings = ["model", "label", "share", "ready", "behind", "answers"]
+    rows = [_serving_cells(model) for model in models]
+
+    def add_columns(names: list[str], cells_of: Callable[[ServedModel], list[str]]) -> None:
+        headings.extend(names)
+        for row, model in zip(rows, models, strict=True):
+            row.extend(cells_of(model))
+
+    scores = [model.score for model in models if model.score is not None]
+    is_ranked = any(score.loss_name for score in scores)
+    score_cells = partial(_score_cells, is_ranked=is_ranked)
     if is_ranked:
-        columns += ["metric", "loss", "difference"]
-    elif has_scores:
-        columns += ["log loss", "difference", "AUC", "calibration"]
+        add_columns(["metric", "loss", "difference"], score_cells)
+    elif scores:
+        add_columns(["log loss", "difference", "AUC", "calibration"], score_cells)
+
     has_pending = any(model.pending_requests for model in models)
-    has_values = has_pending or any(model.value is not None for model in models)
-    if has_values:
-        columns += ["value/request", "gain", *(["pending"] if has_pending else [])]
-    has_faults = any(model.fault for model in models)
-    # Show the trainer column only if there are challengers.
-    has_others = len(models) > 1
-    ends = (*(["fault"] if has_faults else []), *(["trained by"] if has_others else []))
-    table = make_table("model", "label", *columns, *ends, text=("model", "label", *ends))
-    for model in models:
-        behind = None if model.behind_s is None else max(model.behind_s, 0.0)
-        row = [
-            model.name,
-            model.label,
-            format_percentage(model.share),
-            f"{model.ready} of {model.replicas}",
-            formatting.format_seconds(behind),
-            f"{model.answers:,}",
-        ]
-        if has_scores:
-            row += _score_cells(model, is_ranked=is_ranked)
-        if has_values:
-            row += _value_cells(model)
-        table.add_row(
-            *row,
-            *([f"{model.pending_requests or 0:,}"] if has_pending else []),
-            *([model.fault or ""] if has_faults else []),
-            *([describe_trainer(model.trainer)] if has_others else []),
-        )
+    if has_pending or any(model.value is not None for model in models):
+        add_columns(["value/request", "gain"], _value_cells)
+    if has_pending:
+        add_columns(["pending"], lambda model: [f"{model.pending_requests or 0:,}"])
+
+    if any(model.fault for model in models):
+        add_columns(["fault"], lambda model: [model.fault or ""])
+    has_challengers = len(models) > 1
+    if has_challengers:
+        add_columns(["trained by"], lambda model: [describe_trainer(model.trainer)])
+
+    table = make_table(*headings, text=("model", "label", "fault", "trained by"))
+    for row in rows:
+        table.add_row(*row)
     return table
+
+
+def _serving_cells(model: ServedModel) -> list[str]:
+    from trilith.base.formatting import format_seconds
+    from trilith.cli.admin.screen import format_percentage
+
+    behind_s = None if model.behind_s is None else max(model.behind_s, 0.0)
+    return [
+        model.name,
+        model.label,
+        format_percentage(model.share),
+        f"{model.ready} of {model.replicas}",
+        format_seconds(behind_s),
+        f"{model.answers:,}",
+    ]
 
 
 def _value_cells(model: ServedModel) -> list[str]:
@@ -264,10 +278,12 @@ def _score_cells(model: ServedModel, *, is_ranked: bool) -> list[str]:
     score = model.score
     if score is None:
         return [UNKNOWN] * (3 if is_ranked else 4)
+
     difference = UNKNOWN
     if model.label != "live" and score.difference is not None:
         margin = "" if score.margin is None else f" ± {score.margin:.4f}"
         difference = f"{score.difference:+.4f}{margin}"
+
     loss = format_metric(score.loss if score.loss_name else score.log_loss)
     if is_ranked:
         return [score.loss_name or "log loss", loss, difference]

@@ -75,11 +75,11 @@ class ClusterOptions(NamedTuple):
     accepts_change: bool = False
 
 
-def reject_cluster_options(**numbers: object) -> None:
-    given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
-    if given:
+def reject_cluster_options(**options: object) -> None:
+    flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value]
+    if flags:
         raise typer.BadParameter(
-            f"{', '.join(given)} can only be used on a cluster; add --cluster auto or local, or set it in the "
+            f"{', '.join(flags)} can only be used on a cluster; add --cluster auto or local, or set it in the "
             "job file"
         )
 
@@ -108,6 +108,7 @@ def train_on_cluster(
         poll = run.monitor(signals.stop, report_progress)
         if _leave_without_finishing(run, signals, reporter, plan, options.address):
             return signals.exit_code
+
         failure = None if poll is None else poll.failure
         if signals.stop.is_set():
             reporter.notify(
@@ -118,11 +119,12 @@ def train_on_cluster(
         outcome = run.finish(digest=digest)
         if failure is None:
             export_for_servers(plan, reporter, signals.stop)
+
     metrics = new_metrics(plan.train.metrics)
     metrics.restore(outcome.metrics)
-    found = run_results(plan.name, outcome.progress, metrics, outcome.digest)
-    show_run_results(found, json_file)
-    report.write(plan, outcome.progress, metrics, found)
+    results = run_results(plan.name, outcome.progress, metrics, outcome.digest)
+    show_run_results(results, json_file)
+    report.write(plan, outcome.progress, metrics, results)
     _raise_if_failed(failure, outcome)
     return signals.exit_code
 
@@ -146,7 +148,10 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
             poll = run.monitor(signals.stop, reporter.show_progress, hold=True)
             if _leave_without_finishing(run, signals, reporter, plan, options.address):
                 return
-            if poll is None or poll.result is None or not poll.result.is_handed_over:
+
+            result = None if poll is None else poll.result
+            is_handed_over = result is not None and result.is_handed_over
+            if not is_handed_over:
                 cause = f" by {signals.signal_name}" if signals.signal_name else ""
                 reporter.notify(
                     RoutineMessage(f"stopped{cause}: finishing requests in flight, and saving")
@@ -176,13 +181,13 @@ def _leave_without_finishing(
 @contextmanager
 def _ignoring_sighup() -> Iterator[None]:
     """Ignore SIGHUP while the job starts, so that a closed terminal does not interrupt the startup."""
-    before = signal.getsignal(signal.SIGHUP)
-    if before == signal.SIG_DFL:
+    previous_handler = signal.getsignal(signal.SIGHUP)
+    if previous_handler == signal.SIG_DFL:
         signal.signal(signal.SIGHUP, lambda *_: None)
     try:
         yield
     finally:
-        signal.signal(signal.SIGHUP, before)
+        signal.signal(signal.SIGHUP, previous_handler)
 
 
 @contextmanager

@@ -37,134 +37,161 @@ _NUMBER_METRICS = (
 )
 
 
-def show_run_results(found: dict[str, Any], json_file: Path | None) -> None:
+def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
     """Print a run's results, and write them to `json_file` if given. Raises RunError."""
     screen = make_console()
-    show_recipe(screen, found["recipe"])
-    for table in (outcome_table(found), *group_metric_tables(found)):
+    show_recipe(screen, results["recipe"])
+    for table in (outcome_table(results), *group_metric_tables(results)):
         screen.print(table)
-    style = {True: "green", False: "bold red", None: ""}[found["verdict_good"]]
-    screen.print(Text(found["verdict"], style=style), soft_wrap=True)
-    if found["likely_cause"] is not None:
-        screen.print(Text(f"Likely cause: {found['likely_cause']}."), soft_wrap=True)
-    for name, label in list(found.get("labels", {}).items())[1:]:
+
+    style = {True: "green", False: "bold red", None: ""}[results["verdict_good"]]
+    screen.print(Text(results["verdict"], style=style), soft_wrap=True)
+    if results["likely_cause"] is not None:
+        screen.print(Text(f"Likely cause: {results['likely_cause']}."), soft_wrap=True)
+    # The verdict above is that of the first label.
+    for name, label in list(results.get("labels", {}).items())[1:]:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
-    for notice in filter(None, map(found.get, ("served_notice", "freshness_verdict"))):
-        screen.print(notice, soft_wrap=True, highlight=False, markup=False)
-    if reason := found.get("idle_workers_reason"):
+
+    for key in ("served_notice", "freshness_verdict"):
+        if notice := results.get(key):
+            screen.print(notice, soft_wrap=True, highlight=False, markup=False)
+    if reason := results.get("idle_workers_reason"):
         screen.print(Text(f"Some workers were idle: {reason}."), soft_wrap=True)
+
     if json_file is not None:
-        write_json_results(json_file, json.dumps(found, indent=2, allow_nan=False))
+        write_json_results(json_file, json.dumps(results, indent=2, allow_nan=False))
 
 
 def show_recipe(screen: Console, facts: dict[str, Any]) -> None:
     screen.print(Text.assemble(("recipe\n", "bold"), format_recipe(facts)), soft_wrap=True)
 
 
-def outcome_table(found: dict[str, Any]) -> Table:
-    table = Table(title=str(found["job"]), title_justify="left", show_header=False)
+def outcome_table(results: dict[str, Any]) -> Table:
+    table = Table(title=str(results["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
-    for name, value, note in format_loop_metrics(found):
+
+    for name, value, note in format_loop_metrics(results):
         table.add_row(name, f"{value} {note}")
-    for name, impressions, clicks, _ in candidate_source_rows(found):
+    for name, impressions, clicks, _ in candidate_source_rows(results):
         table.add_row(f"clicks from {name}", f"{clicks} of {impressions} impressions")
-    table.add_row("examples", f"{found['examples']:,}")
-    if found["examples_before"]:
-        table.add_row("  from earlier runs", f"{found['examples_before']:,}")
-    table.add_row("time", formatting.format_elapsed(found["elapsed_s"]))
-    table.add_row("examples/s", f"{found['examples_per_s']:,.0f}")
-    if "rmse" in found:
-        for name, key in _NUMBER_METRICS:
-            table.add_row(name, formatting.format_amount(found[key]))
-    elif "auc" in found:
-        table.add_row("progressive AUC", formatting.format_metric(found["auc"]))
-        _add_baseline_row(table, found, "auc")
-        table.add_row("progressive log loss", formatting.format_metric(found["log_loss"]))
-        table.add_row("  base-rate baseline", formatting.format_metric(found["base_rate_log_loss"]))
-        table.add_row("normalized entropy", formatting.format_metric(found["normalized_entropy"]))
-        table.add_row("calibration", formatting.format_metric(found["calibration"]))
-    if "impressions" in found:
-        table.add_row("impressions", f"{found['impressions']:,}")
-        table.add_row("  with a click", f"{found['impressions_clicked']:,}")
-        table.add_row("  with mixed labels", f"{found['impressions_mixed']:,}")
-        for name, value in found.items():
-            if name in ("gauc", "mrr") or name.startswith("ndcg@"):
-                table.add_row(name.upper(), formatting.format_metric(value))
-                _add_baseline_row(table, found, name)
-    if "top_k" in found:
-        _add_retrieval_rows(table, found)
-    table.add_row("rows", f"{found['rows']:,}")
-    table.add_row("rows admitted", f"{found['rows_admitted']:,}")
-    table.add_row("rows expired", f"{found['rows_expired']:,}")
-    table.add_row("records quarantined", f"{found['quarantined']:,}")
-    for reason, count in formatting.limit_reason_counts(found["quarantined_by_reason"]):
+
+    table.add_row("examples", f"{results['examples']:,}")
+    if results["examples_before"]:
+        table.add_row("  from earlier runs", f"{results['examples_before']:,}")
+    table.add_row("time", formatting.format_elapsed(results["elapsed_s"]))
+    table.add_row("examples/s", f"{results['examples_per_s']:,.0f}")
+
+    _add_quality_rows(table, results)
+
+    table.add_row("rows", f"{results['rows']:,}")
+    table.add_row("rows admitted", f"{results['rows_admitted']:,}")
+    table.add_row("rows expired", f"{results['rows_expired']:,}")
+    table.add_row("records quarantined", f"{results['quarantined']:,}")
+    for reason, count in formatting.limit_reason_counts(results["quarantined_by_reason"]):
         table.add_row(f"  {reason}", f"{count:,}")
-    if "workers" in found:
+
+    if "workers" in results:
         table.add_row(
-            "active workers at the end", f"{found['active_workers']} of {found['workers']}"
+            "active workers at the end", f"{results['active_workers']} of {results['workers']}"
         )
-    for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).display_rows():
+    skew = WorkerSkew(*(results[name] for name in WorkerSkew._fields))
+    for cells in skew.display_rows():
         table.add_row(*cells)
+
     for name, spec in declared_metrics(TrainingCounters).items():
-        if found[name]:
-            table.add_row(spec.title or name.replace("_", " "), f"{found[name]:,}")
-    if "passes" in found:
-        table.add_row(f"passes ({found['passes']['reason']})", f"{found['passes']['made']:g}")
-    if "digest" in found:
-        table.add_row("digest", found["digest"])
+        if results[name]:
+            table.add_row(spec.title or name.replace("_", " "), f"{results[name]:,}")
+    if "passes" in results:
+        table.add_row(f"passes ({results['passes']['reason']})", f"{results['passes']['made']:g}")
+    if "digest" in results:
+        table.add_row("digest", results["digest"])
     return table
 
 
-def _add_retrieval_rows(table: Table, found: dict[str, Any]) -> None:
-    k = found["top_k"]
+def _add_quality_rows(table: Table, results: dict[str, Any]) -> None:
+    """Add the metrics that the job has: those of single examples, of slates and of retrieval."""
+    if "rmse" in results:
+        for name, key in _NUMBER_METRICS:
+            table.add_row(name, formatting.format_amount(results[key]))
+    elif "auc" in results:
+        table.add_row("progressive AUC", formatting.format_metric(results["auc"]))
+        _add_baseline_row(table, results, "auc")
+        table.add_row("progressive log loss", formatting.format_metric(results["log_loss"]))
+        table.add_row(
+            "  base-rate baseline", formatting.format_metric(results["base_rate_log_loss"])
+        )
+        table.add_row("normalized entropy", formatting.format_metric(results["normalized_entropy"]))
+        table.add_row("calibration", formatting.format_metric(results["calibration"]))
+
+    if "impressions" in results:
+        table.add_row("impressions", f"{results['impressions']:,}")
+        table.add_row("  with a click", f"{results['impressions_clicked']:,}")
+        table.add_row("  with mixed labels", f"{results['impressions_mixed']:,}")
+        for name, value in results.items():
+            if name in ("gauc", "mrr") or name.startswith("ndcg@"):
+                table.add_row(name.upper(), formatting.format_metric(value))
+                _add_baseline_row(table, results, name)
+
+    if "top_k" in results:
+        _add_retrieval_rows(table, results)
+
+
+def _add_retrieval_rows(table: Table, results: dict[str, Any]) -> None:
+    k = results["top_k"]
     for title, name in (("HR", "hr"), ("NDCG", "retrieval_ndcg"), ("coverage", "coverage")):
-        value = formatting.format_metric(found[f"{name}@{k}"])
-        margin = found.get(f"{name}@{k}_margin")
+        value = formatting.format_metric(results[f"{name}@{k}"])
+        margin = results.get(f"{name}@{k}_margin")
         value += "" if margin is None else f" ± {formatting.format_metric(margin)}"
         table.add_row(f"{title}@{k} over all items", value)
-        table.add_row("  recently popular", formatting.format_metric(found[f"{name}@{k}_popular"]))
-    table.add_row("events sampled for these", f"{found['retrieval_requests']:,}")
+        table.add_row(
+            "  recently popular", formatting.format_metric(results[f"{name}@{k}_popular"])
+        )
+    table.add_row("events sampled for these", f"{results['retrieval_requests']:,}")
 
 
-def _add_baseline_row(table: Table, found: dict[str, Any], name: str) -> None:
-    value = found.get(f"{name}_by_recent_clicks")
+def _add_baseline_row(table: Table, results: dict[str, Any], name: str) -> None:
+    value = results.get(f"{name}_by_recent_clicks")
     if value is not None:
-        table.add_row(f"  by {found['recent_clicks']}", formatting.format_metric(value))
+        table.add_row(f"  by {results['recent_clicks']}", formatting.format_metric(value))
 
 
-def group_metric_tables(found: dict[str, Any]) -> list[Table]:
+def group_metric_tables(results: dict[str, Any]) -> list[Table]:
     """Render tables of metrics per label and per value of each group_by column."""
     tables = []
-    if "labels" in found:
+    if "labels" in results:
         table = Table("label", title="by label", title_justify="left")
         for heading in HEADINGS:
             table.add_column(heading, justify="right")
-        for name, label in found["labels"].items():
+        for name, label in results["labels"].items():
             table.add_row(name, *format_label_row(label))
         tables.append(table)
-    for column, groups in found["groups"].items():
-        table = Table(title=f"by {column}", title_justify="left")
-        table.add_column(column)
-        of_numbers = "rmse" in found
-        headings: tuple[str, ...] = ("click rate", "AUC", "log loss", "calibration")
-        if of_numbers:
-            headings = tuple(name for name, _ in _NUMBER_METRICS)
-        for heading in ("examples", *headings):
-            table.add_column(heading.strip(), justify="right")
-        for value, metrics in groups.items():
-            if of_numbers:
-                own = (formatting.format_amount(metrics[key]) for _, key in _NUMBER_METRICS)
-                table.add_row(value, f"{metrics['examples']:,}", *own)
-                continue
-            table.add_row(
-                value,
-                f"{metrics['examples']:,}",
+
+    for column, groups in results["groups"].items():
+        tables.append(_group_table(column, groups, is_regression="rmse" in results))
+    return tables
+
+
+def _group_table(column: str, groups: dict[str, dict[str, Any]], *, is_regression: bool) -> Table:
+    """Render the metrics for each value of a column."""
+    if is_regression:
+        headings = [name.strip() for name, _ in _NUMBER_METRICS]
+    else:
+        headings = ["click rate", "AUC", "log loss", "calibration"]
+    table = Table(column, title=f"by {column}", title_justify="left")
+    for heading in ("examples", *headings):
+        table.add_column(heading, justify="right")
+
+    for value, metrics in groups.items():
+        if is_regression:
+            cells = [formatting.format_amount(metrics[key]) for _, key in _NUMBER_METRICS]
+        else:
+            cells = [
                 formatting.format_metric(metrics["click_rate"], 3),
                 formatting.format_metric(metrics["auc"]),
                 formatting.format_metric(metrics["log_loss"]),
                 formatting.format_metric(metrics["calibration"], 3),
-            )
-        tables.append(table)
-    return tables
+            ]
+        table.add_row(value, f"{metrics['examples']:,}", *cells)
+    return table

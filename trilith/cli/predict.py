@@ -15,6 +15,8 @@ from trilith.cli.terminal.access_options import AccessOptions, with_access_optio
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from rich.table import Table
+
     from trilith.serving.prediction import ExplainedPrediction, Prediction
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.requests import FeatureValue
@@ -79,119 +81,131 @@ def predict(
             columns = {column.name: column for column in client.get_model().features}
             shared = parse_features(context or [], columns)
             requested = [
-                candidate for given in candidates for candidate in parse_candidates(given, columns)
+                candidate
+                for argument in candidates
+                for candidate in parse_candidates(argument, columns)
             ]
             response = client.predict(shared, requested, places=places)
+
     if as_json:
         typer.echo(
             json.dumps({"context": shared, **response_to_json(requested, response)}, indent=2)
         )
         return
+
     screen = make_console()
     screen.print(response_table(requested, response))
     unknown = sum(response.unknown_fids.values())
     screen.print(f"{version_text(response)}, {unknown} unknown ID(s)", style="dim")
 
 
-def parse_candidates(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
-    if given == "-":
+def parse_candidates(argument: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
+    if argument == "-":
         return _parse_json_objects(typer.get_binary_stream("stdin").read(), "standard input")
-    file = Path(given)
+    file = Path(argument)
     if file.is_file():
-        return _parse_json_objects(file.read_bytes(), given)
-    if "=" not in given:
+        return _parse_json_objects(file.read_bytes(), argument)
+    if "=" not in argument:
         raise typer.BadParameter(
-            f"{given!r} is neither a file nor name=value pairs; give one of them"
+            f"{argument!r} is neither a file nor name=value pairs; give one of them"
         )
-    return [parse_features([given], columns)]
+    return [parse_features([argument], columns)]
 
 
-def _parse_json_objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
+def _parse_json_objects(data: bytes, source: str) -> list[dict[str, FeatureValue]]:
     from trilith.ingest.sources.formats.json_records import parse_object_leniently
     from trilith.ingest.sources.text.object_lines import ObjectLines
 
-    found: list[dict[str, FeatureValue]] = []
+    candidates: list[dict[str, FeatureValue]] = []
     data = data.removeprefix(codecs.BOM_UTF8)
     text = b"".join(ObjectLines(len(data)).to_json_lines(iter([data])))
-    what = "line" if text == data else "object"
+    unit = "line" if text == data else "object"
+
     for number, line in enumerate(text.split(b"\n"), start=1):
         if not line.strip():
             continue
         value = parse_object_leniently(line)
         if isinstance(value, str):
-            raise typer.BadParameter(f"{where}, {what} {number}: {value}")
-        found.append(value)
-    if not found:
-        raise typer.BadParameter(f"{where} has no candidates; give one JSON object per line")
-    return found
+            raise typer.BadParameter(f"{source}, {unit} {number}: {value}")
+        candidates.append(value)
+    if not candidates:
+        raise typer.BadParameter(f"{source} has no candidates; give one JSON object per line")
+    return candidates
 
 
-def parse_features(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
+def parse_features(arguments: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
     values: dict[str, FeatureValue] = {}
-    for text in given:
+    for text in arguments:
         for pair in text.split(","):
-            name, sign, value = pair.partition("=")
+            name, equals, value = pair.partition("=")
             name = name.strip()
-            if not sign or not name:
+            if not equals or not name:
                 raise typer.BadParameter(f"{pair!r} is not name=value; for instance user_id=42")
             if name in values:
                 raise typer.BadParameter(f"{name} is given twice; keep one of them")
-            several = name in columns and columns[name].multi_valued
-            values[name] = value.split("|") if several else value
+            is_list = name in columns and columns[name].multi_valued
+            values[name] = value.split("|") if is_list else value
     return values
 
 
 def response_to_json(
     requested: Sequence[Mapping[str, FeatureValue]], response: Prediction
 ) -> dict[str, Any]:
-    found = {
-        "probabilities": [float(p) for p in response.probabilities],
-        **(
-            {"labels": {n: s.tolist() for n, s in response.heads.items()}} if response.heads else {}
-        ),
-        "candidates": [dict(candidate) for candidate in requested],
-        **version_json(response),
-        "unknown_fids": dict(response.unknown_fids),
-    }
+    result: dict[str, Any] = {"probabilities": [float(p) for p in response.probabilities]}
+    if response.heads:
+        result["labels"] = {name: scores.tolist() for name, scores in response.heads.items()}
+    result["candidates"] = [dict(candidate) for candidate in requested]
+    result |= version_json(response)
+    result["unknown_fids"] = dict(response.unknown_fids)
     if response.values is not None:
-        found["values"] = response.values.tolist()
+        result["values"] = response.values.tolist()
+
     if (slate := response.slate) is not None:
         choices = zip(slate.candidates.tolist(), slate.scores, slate.propensities, strict=True)
-        found["choices"] = [{"candidate": c, "score": s, "propensity": p} for c, s, p in choices]
-        found["request_id"] = response.request_id
-    return found
+        result["choices"] = [
+            {"candidate": index, "score": score, "propensity": propensity}
+            for index, score, propensity in choices
+        ]
+        result["request_id"] = response.request_id
+    return result
 
 
-def response_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Any:
+def response_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Table:
+    """Render each candidate's features and scores. If the server chose a slate, show only its items."""
     from rich.table import Table
 
-    from trilith.base import formatting
+    from trilith.base.formatting import format_amount, format_metric
 
-    names = list(dict.fromkeys(name for candidate in requested for name in candidate))
-    table = Table(*names)
-    several = response.heads
-    answers = several or {
-        "prediction" if response.of_numbers else "probability": response.probabilities
-    }
-    if response.values is not None:
-        answers = {**answers, "expected value": response.values}
-    for name in answers:
-        table.add_column(name, justify="right")
-    written = (
-        formatting.format_amount if several or response.of_numbers else formatting.format_metric
-    )
-    scores = zip(*(column.tolist() for column in answers.values()), strict=True)
-    rows = [
-        [*(format_value(candidate.get(name)) for name in names), *map(written, own)]
-        for candidate, own in zip(requested, scores, strict=True)
-    ]
+    features = list(dict.fromkeys(name for candidate in requested for name in candidate))
+    table = Table(*features)
+    rows = [[format_value(candidate.get(name)) for name in features] for candidate in requested]
+
+    format_score = format_amount if response.heads or response.of_numbers else format_metric
+    for heading, scores in _score_columns(response).items():
+        table.add_column(heading, justify="right")
+        for row, score in zip(rows, scores, strict=True):
+            row.append(format_score(score))
+
     if (slate := response.slate) is not None:
         table.add_column("propensity", justify="right")
         chosen = zip(slate.candidates.tolist(), slate.propensities.tolist(), strict=True)
-        rows = [[*rows[at], formatting.format_metric(propensity)] for at, propensity in chosen]
+        rows = [[*rows[index], format_metric(propensity)] for index, propensity in chosen]
+
     for row in rows:
         table.add_row(*row)
     return table
+
+
+def _score_columns(response: Prediction) -> dict[str, list[float]]:
+    """Return the candidates' scores for each label and their expected values, by heading."""
+    if response.heads:
+        columns = {label: scores.tolist() for label, scores in response.heads.items()}
+    else:
+        heading = "prediction" if response.of_numbers else "probability"
+        columns = {heading: response.probabilities.tolist()}
+    if response.values is not None:
+        columns["expected value"] = response.values.tolist()
+    return columns
 
 
 def format_value(value: FeatureValue) -> str:

@@ -101,6 +101,7 @@ class PredictionsFile:
             f"predictions: {self._file} ({formatting.format_count(counts.predictions, 'prediction')} of "
             f"{formatting.format_count(counts.records, 'record')})"
         )
+
         if progress.examples_before:
             earlier = formatting.format_count(progress.examples_before, "example")
             typer.echo(f"{self._file} lacks the {earlier} of earlier runs", err=True)
@@ -115,8 +116,13 @@ class PredictionsFile:
 def _check_path(job: LoadedJob, file: Path) -> None:
     """Create the file's folder. Raises RunError if that is not writable, or BadParameter for an input file."""
     stages = job.settings.stages
-    for section in (job.settings.source, stages and stages.history, stages and stages.items):
+    sources: list[object] = [job.settings.source]
+    if stages is not None:
+        sources += [stages.history, stages.items]
+    for section in sources:
+        # Kafka topics and synthetic streams have no path.
         check_not_input(file, job.document.folder, getattr(section, "path", None))
+
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:

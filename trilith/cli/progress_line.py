@@ -45,6 +45,8 @@ def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -
     fields += [condition.flag for condition in current_conditions(progress)]
     if progress.state == TRAINING and progress.examples_per_s is not None:
         fields.append(f"{formatting.format_compact(progress.examples_per_s)}/s")
+
+    # Fields at the end are dropped first, so only the two main metrics come early.
     quality = list(_quality_fields(progress))
     fields += [*quality[:2], f"{formatting.format_compact(progress.rows)} rows"]
     if progress.staleness_p99_s is not None:
@@ -63,11 +65,12 @@ def _quality_fields(progress: RunProgress) -> Iterator[str]:
         yield f"clicks/request {clicks:#.3g}"
     if (lift := progress.loop.get("loop_lift")) is not None:
         yield f"lift {lift:+.0%}"
+
     if (top := progress.retrieval) is not None:
-        own, popular = (
-            formatting.format_metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate)
-        )
-        yield f"hr@{top.k} {own} (popular {popular})"
+        hit_rate = formatting.format_metric(top.hit_rate, 3)
+        popular = formatting.format_metric(top.popular_hit_rate, 3)
+        yield f"hr@{top.k} {hit_rate} (popular {popular})"
+
     ranking = [
         f"{name} {formatting.format_metric(value)}"
         for name, value in progress.ranking.items()
@@ -91,11 +94,12 @@ def format_run_state(progress: RunProgress) -> str:
 
 def format_nonzero_counts(progress: RunProgress) -> list[str]:
     """Format the nonzero counts that are monitored during a run, which are those that Prometheus gets."""
-    return [
-        f"{name.replace('_', ' ')} {count:,}"
-        for name, spec in declared_metrics(TrainingCounters).items()
-        if spec.series and (count := getattr(progress, name))
-    ]
+    fields = []
+    for name, spec in declared_metrics(TrainingCounters).items():
+        count = getattr(progress, name) if spec.series else 0
+        if count:
+            fields.append(f"{name.replace('_', ' ')} {count:,}")
+    return fields
 
 
 def current_conditions(progress: RunProgress) -> Iterator[Condition]:
@@ -120,8 +124,9 @@ class ProgressEvents:
     def __init__(self) -> None:
         # The signature of each condition that was reported, by flag.
         self._reported: dict[str, str] = {}
-        # Each count when it was last reported, with the elapsed time.
-        self._counts: dict[str, tuple[int, float]] = {}
+        self._quarantined = _ReportedCount()
+        self._late = _ReportedCount()
+        self._dropped = _ReportedCount()
 
     def update(self, progress: RunProgress, line: str) -> Iterator[str]:
         """Yield an event for each condition that has begun, changed or ended, and each count that has grown.
@@ -134,25 +139,51 @@ class ProgressEvents:
             for flag in [flag for flag in self._reported if flag not in conditions]:
                 del self._reported[flag]
                 yield f"resolved: {flag}"
+
         for flag, text, is_logged in conditions.values():
             signature = error_signature(text)
-            if self._reported.get(flag) != signature and not (is_logged and flag in line):
+            is_new = self._reported.get(flag) != signature
+            is_already_visible = is_logged and flag in line
+            if is_new and not is_already_visible:
                 self._reported[flag] = signature
                 yield f"warning: {text}"
+
         yield from self._count_events(progress)
 
     def _count_events(self, progress: RunProgress) -> Iterator[str]:
-        counts = {
-            "records quarantined": sum(progress.quarantined.values()),
-            "examples later than source.lateness allows": progress.late,
-            "batches dropped because their gradient was not finite": progress.batches_dropped,
-        }
-        reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
-        for (what, count), details in zip(counts.items(), (f"\n{reasons}", "", ""), strict=True):
-            before, at_s = self._counts.get(what, (0, 0.0))
-            # A rollback lowers the counts, and a new coordinator restarts the timer.
-            before, at_s = self._counts[what] = min(before, count), min(at_s, progress.elapsed_s)
-            has_more_digits = not before or len(str(count)) > len(str(before))
-            if count > before and (has_more_digits or progress.elapsed_s >= at_s + _REPEAT_S):
-                self._counts[what] = count, progress.elapsed_s
-                yield f"warning: {what}: {count:,}{details}"
+        now_s = progress.elapsed_s
+        quarantined = sum(progress.quarantined.values())
+        if self._quarantined.take_if_due(quarantined, now_s):
+            reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
+            yield f"warning: records quarantined: {quarantined:,}\n{reasons}"
+
+        if self._late.take_if_due(progress.late, now_s):
+            yield f"warning: examples later than source.lateness allows: {progress.late:,}"
+
+        dropped = progress.batches_dropped
+        if self._dropped.take_if_due(dropped, now_s):
+            yield f"warning: batches dropped because their gradient was not finite: {dropped:,}"
+
+
+class _ReportedCount:
+    """The value and time of a count's last report, which limit how often it is reported."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._elapsed_s = 0.0
+
+    def take_if_due(self, count: int, elapsed_s: float) -> bool:
+        """Return whether a count should be reported now, and if so, record it as reported."""
+        # A rollback lowers the counts, and a new coordinator restarts the timer.
+        self._count = min(self._count, count)
+        self._elapsed_s = min(self._elapsed_s, elapsed_s)
+        if count == self._count:
+            return False
+
+        is_first = self._count == 0
+        has_more_digits = len(str(count)) > len(str(self._count))
+        is_due = is_first or has_more_digits or elapsed_s >= self._elapsed_s + _REPEAT_S
+        if is_due:
+            self._count = count
+            self._elapsed_s = elapsed_s
+        return is_due

@@ -116,6 +116,7 @@ def recommend(
         )
     if similar_to and explore:
         raise typer.BadParameter("similar items are not explored; remove --explore")
+
     with (
         exit_on_error("recommend", as_json=as_json),
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
@@ -141,8 +142,9 @@ def recommend(
                 explore=Explore() if explore else None,
                 **common,
             )
+
     if as_json:
-        found = {
+        result = {
             "context": shared,
             "items": response.items,
             "reasons": response.reasons,
@@ -150,9 +152,10 @@ def recommend(
             "next_page": response.next_page,
             **response_to_json([], response),
         }
-        del found["candidates"]
-        typer.echo(json.dumps(found, indent=2))
+        del result["candidates"]
+        typer.echo(json.dumps(result, indent=2))
         return
+
     screen = make_console()
     rows = [{"item": item} for item in response.items]
     for row, reason in zip(rows, response.reasons, strict=False):  # an older server sends none
@@ -164,44 +167,50 @@ def recommend(
     )
 
 
-def _parse_caps(given: Sequence[str]) -> dict[str, int]:
-    found = {}
-    for text in given:
-        parts = _CAP.fullmatch(text)
-        if parts is None:
+def _parse_caps(arguments: Sequence[str]) -> dict[str, int]:
+    caps = {}
+    for text in arguments:
+        match = _CAP.fullmatch(text)
+        if match is None:
             raise typer.BadParameter(
                 f"invalid cap {text!r}; write it like author=2, with 1 or more"
             )
-        if parts[1] in found:
-            raise typer.BadParameter(f"{parts[1]} is capped twice; pass one --max-per for it")
-        found[parts[1]] = int(parts[2])
-    return found
+        name, limit = match.groups()
+        if name in caps:
+            raise typer.BadParameter(f"{name} is capped twice; pass one --max-per for it")
+        caps[name] = int(limit)
+    return caps
 
 
-def _parse_filters(given: Sequence[str]) -> Where:
+def _parse_filters(arguments: Sequence[str]) -> Where:
     from dataclasses import replace
 
     from trilith.serving.recommend.messages import Between, Not
 
-    found: dict[str, Any] = {}
-    for text in given:
-        parts = _FILTER.fullmatch(text)
-        if parts is None:
+    filters: dict[str, Any] = {}
+    for text in arguments:
+        match = _FILTER.fullmatch(text)
+        if match is None:
             raise typer.BadParameter(
                 f"invalid filter {text!r}; write it like brand=acme or price<=20"
             )
-        name, sign, value = parts.groups()
-        side = {">=": "at_least", "<=": "at_most"}.get(sign, "")
-        if name in found and getattr(found[name], side, 0) is not None:
+        name, operator, value = match.groups()
+        side = {">=": "at_least", "<=": "at_most"}.get(operator, "")
+
+        # A second filter on an attribute may only add the missing bound of a range.
+        earlier = filters.get(name)
+        adds_bound = side and isinstance(earlier, Between) and getattr(earlier, side) is None
+        if earlier is not None and not adds_bound:
             raise typer.BadParameter(
                 f"{name} is filtered twice; write several values as {name}=a|b"
             )
+
         if not side:
-            found[name] = value.split("|") if sign == "=" else Not(value.split("|"))
+            filters[name] = value.split("|") if operator == "=" else Not(value.split("|"))
             continue
         try:
             bound = int(value) if value.removeprefix("-").isdecimal() else float(value)
-            found[name] = replace(found.get(name, Between()), **{side: bound})
+            filters[name] = replace(filters.get(name, Between()), **{side: bound})
         except ValueError:
             raise typer.BadParameter(f"{value!r} in the filter {text!r} is not a number") from None
-    return found
+    return filters

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from trilith.job.schema.reference import ReferenceKey, ReferenceSection
 
 # Placeholders in key paths, and patterns for the optional names that users may type instead.
-_NAMES = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
-_WIDEST = 100
+_PLACEHOLDERS = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
+_MAX_COLUMNS = 100
 
 
 def reference(
@@ -43,77 +43,92 @@ def reference(
     from trilith.job.schema.problems import did_you_mean
     from trilith.job.schema.reference import build_reference
 
-    parts = build_reference(job_schema())
-    lines = [*_matching_reference_lines(parts, key or "")]
+    sections = build_reference(job_schema())
+    lines = [*_matching_reference_lines(sections, key or "")]
     if not lines:
-        names = {key.name for part in parts for keys in part.keys.values() for key in keys}
+        names = {entry.key.name for entry in _all_keys(sections)}
         hint = did_you_mean(str(key).rpartition(".")[2], names)
         raise typer.BadParameter(f"job files have no key {key}{hint}")
     typer.echo("\n".join(lines))
 
 
-def _matching_reference_lines(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
-    for part in parts:
-        if _matches_path(part.place, wanted):
-            yield from _section_lines(part)
+def _matching_reference_lines(sections: Sequence[ReferenceSection], query: str) -> Iterator[str]:
+    """Describe the section at a path, or else the keys at that path, or else the keys of that name."""
+    for section in sections:
+        if _matches_path(section.place, query):
+            yield from _section_lines(section)
             return
-    keys = [
-        (part, kinds, key)
-        for part in parts
-        for kinds, several in part.keys.items()
-        for key in several
-    ]
-    present = [entry for entry in keys if _matches_path(_key_path(entry[0], entry[2]), wanted)]
-    for place, (part, kinds, key) in enumerate(
-        present or [entry for entry in keys if entry[2].name == wanted]
-    ):
-        yield from [""] if place else []
-        yield from _key_lines(part, kinds, key, _display_path(_key_path(part, key)))
+
+    entries = list(_all_keys(sections))
+    matches = [entry for entry in entries if _matches_path(entry.path, query)]
+    if not matches:
+        matches = [entry for entry in entries if entry.key.name == query]
+
+    for index, entry in enumerate(matches):
+        if index > 0:
+            yield ""
+        yield from _key_lines(entry.section, entry.kinds, entry.key, _display_path(entry.path))
 
 
-def _section_lines(part: ReferenceSection) -> Iterator[str]:
-    yield from [_display_path(part.place)] if part.place else []
-    yield from _wrap_text(part.description)
-    for kind, what in part.kinds.items():
-        yield from _wrap_text(f"{part.tag}: {kind} - {what}", "  ")
-    for kinds, keys in part.keys.items():
+class _KeyEntry(NamedTuple):
+    """A key, with its section and the kinds of that section that have the key."""
+
+    section: ReferenceSection
+    kinds: Sequence[str]
+    key: ReferenceKey
+
+    @property
+    def path(self) -> str:
+        return f"{self.section.place}.{self.key.name}".lstrip(".")
+
+
+def _all_keys(sections: Sequence[ReferenceSection]) -> Iterator[_KeyEntry]:
+    for section in sections:
+        for kinds, keys in section.keys.items():
+            for key in keys:
+                yield _KeyEntry(section, kinds, key)
+
+
+def _section_lines(section: ReferenceSection) -> Iterator[str]:
+    if section.place:
+        yield _display_path(section.place)
+    yield from _wrap_text(section.description)
+    for kind, description in section.kinds.items():
+        yield from _wrap_text(f"{section.tag}: {kind} - {description}", "  ")
+    for kinds, keys in section.keys.items():
         for key in keys:
             yield ""
-            yield from _key_lines(part, kinds, key, key.name)
+            yield from _key_lines(section, kinds, key, key.name)
 
 
 def _key_lines(
-    part: ReferenceSection, kinds: Sequence[str], key: ReferenceKey, name: str
+    section: ReferenceSection, kinds: Sequence[str], key: ReferenceKey, name: str
 ) -> Iterator[str]:
     default = "required" if key.default is None else f"default {key.default}"
     yield f"{name}  ({key.type}; {default})"
     yield from _wrap_text(key.description, "  ")
-    if len(kinds) < len(part.kinds):
-        yield from _wrap_text(f"Only with {part.tag}: {', '.join(kinds)}.", "  ")
+    if len(kinds) < len(section.kinds):
+        yield from _wrap_text(f"Only with {section.tag}: {', '.join(kinds)}.", "  ")
     yield f"  Example: {key.name}: {key.example}"
     if key.keys_at is not None:
         yield f"  Its keys: trilith job reference {_display_path(key.keys_at)}"
 
 
-def _key_path(part: ReferenceSection, key: ReferenceKey) -> str:
-    return f"{part.place}.{key.name}".lstrip(".")
-
-
-def _matches_path(place: str, wanted: str) -> bool:
+def _matches_path(place: str, query: str) -> bool:
     """Return whether user input, such as features[user].ttl or features.ttl, matches a key path."""
     pattern = re.escape(place)
-    for name, written in _NAMES.items():
-        pattern = pattern.replace(re.escape(name), written)
-    return re.fullmatch(pattern, wanted) is not None
+    for name, name_pattern in _PLACEHOLDERS.items():
+        pattern = pattern.replace(re.escape(name), name_pattern)
+    return re.fullmatch(pattern, query) is not None
 
 
 def _display_path(place: str) -> str:
-    for name in _NAMES:
+    for name in _PLACEHOLDERS:
         place = place.replace(name, "")
     return place
 
 
 def _wrap_text(text: str, indent: str = "") -> Iterator[str]:
-    width = min(shutil.get_terminal_size((_WIDEST, 24)).columns, _WIDEST)
+    width = min(shutil.get_terminal_size((_MAX_COLUMNS, 24)).columns, _MAX_COLUMNS)
     for paragraph in text.split("\n\n"):
         yield from textwrap.wrap(paragraph, width, initial_indent=indent, subsequent_indent=indent)

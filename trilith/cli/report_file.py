@@ -37,16 +37,18 @@ NoReport = Annotated[
 class ReportFile:
     """Records a run's progress and writes its HTML report."""
 
-    def __init__(self, job_file: Path, requested: Path | None, *, none: bool = False) -> None:
+    def __init__(
+        self, job_file: Path, requested: Path | None, *, is_disabled: bool = False
+    ) -> None:
         """Prepare the report. Raises JobFileError.
 
         requested: The report's path. If None, use runs/JOB/report.html if that is writable.
-        none: Write no report unless `requested` is given.
+        is_disabled: Write no report unless `requested` is given.
         """
         from trilith.job import load_job
         from trilith.tools.report.run import RunHistory
 
-        is_wanted = requested is not None or not none
+        is_wanted = requested is not None or not is_disabled
         self._requested = requested
         # Read the job file now, because it may change during the run.
         self._document = load_job(job_file).document if is_wanted else None
@@ -60,9 +62,9 @@ class ReportFile:
         plan: ModelSpec,
         progress: RunProgress,
         metrics: ProgressiveMetrics,
-        found: dict[str, Any],
+        results: dict[str, Any],
     ) -> None:
-        """Write the run's HTML report and print its path. `found` holds the results from outcome()."""
+        """Write the run's HTML report and print its path. `results` comes from run_results()."""
         import yaml
 
         from trilith.model.assembly.event_time import OffsetClock
@@ -71,6 +73,7 @@ class ReportFile:
 
         if self._document is None or metrics.is_empty:
             return
+
         settings = self._document.redact(self._document.root)
         clock = plan.examples.event_time
         run = Run(
@@ -81,18 +84,18 @@ class ReportFile:
             job_text=yaml.safe_dump(settings, sort_keys=False, default_flow_style=None, width=100),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
-        page = build_run_report(run, found)
+        page = build_run_report(run, results)
         write_report_page(page, self._requested, Path("runs", plan.name, "report.html"))
 
 
-def write_report_page(page: Page, requested: Path | None, usual: Path) -> None:
-    """Write a report to `requested`, or else to `usual`, and print its path.
+def write_report_page(page: Page, requested: Path | None, default_path: Path) -> None:
+    """Write a report to `requested`, or else to `default_path`, and print its path.
 
-    Raises RunError if `requested` is not writable. If `usual` is not writable, only prints a warning.
+    Raises RunError if `requested` is not writable. If `default_path` is not writable, only prints a warning.
     """
     from trilith.tools.report.page import render_page
 
-    file = requested or usual
+    file = requested or default_path
     try:
         if requested is None and is_foreign_file(file, REPORT_SIGNATURE):
             raise RunError(f"{file} exists and is not a Trilith report")  # noqa: TRY301

@@ -48,7 +48,7 @@ _LINE_EVERY_S = 5.0
 _PANEL_COLUMNS = 80 - len("^C")
 _BAR_COLUMNS = 16
 _EVENT_MARKER = "==> "
-_OF_LABELS = (*LABEL_METRICS, "ranking")
+_LABEL_FIELDS = (*LABEL_METRICS, "ranking")
 _STYLES = {TRAINING: "green", "finished": "green", "failed": "red"}
 
 
@@ -103,6 +103,7 @@ def _choose_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporte
         configure_logging()
         yield JsonReporter(SystemClock())
         return
+
     if plain or quiet or not (screen.is_terminal and sys.stdout.isatty()):
         configure_logging()
         yield QuietReporter(screen) if quiet else LineReporter(screen)
@@ -121,6 +122,7 @@ def _print_message(console: Console, message: str) -> None:
     if isinstance(message, RoutineMessage | AddressMessage):
         console.print(message, soft_wrap=True)
         return
+
     lines = message.splitlines()
     # A log's lines are not wrapped, so that grep finds whole sentences.
     if console.is_terminal:
@@ -174,16 +176,19 @@ class LineReporter:
         line = progress_line(progress, line_width(self._console))
         for event in self._events.update(progress, line):
             self.notify(event)
-        before = self._state
+
+        previous_state = self._state
         self._state = TRAINING if progress.history is not None else format_run_state(progress)
-        went_back = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
-        is_due = went_back or progress.elapsed_s >= self._next_report_s
-        if self._state != before or (is_due and progress.state == TRAINING):
+        has_timer_restarted = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
+        is_due = has_timer_restarted or progress.elapsed_s >= self._next_report_s
+        if self._state != previous_state or (is_due and progress.state == TRAINING):
             self._next_report_s = progress.elapsed_s + _LINE_EVERY_S
             self._console.print(line, soft_wrap=True)
 
 
 class PanelReporter:
+    """Shows progress in a panel that updates in place, with messages above it."""
+
     def __init__(self, name: str, live: Live) -> None:
         self._name = name
         self._live = live
@@ -217,17 +222,20 @@ class JsonReporter:
         now_s = self._clock.monotonic_s()
         if now_s < self._due_s and progress.state == self._state:
             return
-        self._due_s, self._state = now_s + _LINE_EVERY_S, progress.state
-        found = asdict(progress)
-        del found["retrieval"], found["has_labels"], found["loop"], found["loop_problem"]
+        self._due_s = now_s + _LINE_EVERY_S
+        self._state = progress.state
+
+        # Flatten the nested metrics, and leave out those that this job does not have.
+        fields = asdict(progress)
+        del fields["retrieval"], fields["has_labels"], fields["loop"], fields["loop_problem"]
         if progress.loop:
-            problem = progress.loop_problem and str(progress.loop_problem)
-            found = {**progress.loop, "loop_problem": problem, **found}
+            problem = None if progress.loop_problem is None else str(progress.loop_problem)
+            fields = {**progress.loop, "loop_problem": problem, **fields}
         if not progress.has_labels:
-            found = {name: value for name, value in found.items() if name not in _OF_LABELS}
+            fields = {name: value for name, value in fields.items() if name not in _LABEL_FIELDS}
         if progress.retrieval is not None:
-            found |= progress.retrieval.to_dict()
-        self._write("progress", **found)
+            fields |= progress.retrieval.to_dict()
+        self._write("progress", **fields)
 
     def _write(self, message: str, **more: object) -> None:
         line = format_json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
@@ -236,6 +244,53 @@ class JsonReporter:
 
 
 def progress_panel(name: str, progress: RunProgress) -> RenderableType:
+    """Render three columns, for the stream, the quality and the model, with any problems below."""
+    stream = _stream_column(progress)
+    quality = _quality_column(progress)
+    model = {
+        "rows": f"{progress.rows:,}",
+        "admitted": f"{progress.rows_admitted:,}",
+        "expired": f"{progress.rows_expired:,}",
+        "epoch": f"{progress.epoch:,}",
+    }
+
+    grid = Table.grid(padding=(0, 1))
+    # Wide enough for most values, so that the panel keeps its size.
+    for width in (len("2023-11-14 22:13:20"), len("0.7512"), len("123,456,789")):
+        grid.add_column(style="dim", no_wrap=True)
+        grid.add_column(style="bold", no_wrap=True, min_width=width)
+        grid.add_column()
+    for row in zip_longest(stream.items(), quality.items(), model.items(), fillvalue=("", "")):
+        cells = []
+        for label, value in row:
+            cells += [label, value, ""]  # the empty cell separates the columns
+        grid.add_row(*cells)
+
+    footer = [
+        f"quarantined {sum(progress.quarantined.values()):,}",
+        *format_nonzero_counts(progress),
+    ]
+    if progress.store is not None:
+        footer.append(f"store {_format_store_status(progress)}")
+    title = Text.assemble(
+        name, " · ", (format_run_state(progress), _STYLES.get(progress.state, "yellow"))
+    )
+    lines = [Text("   ".join(footer))]
+    lines += [
+        Text(condition.text, "red" if condition.flag == "stalled" else "yellow")
+        for condition in current_conditions(progress)
+    ]
+
+    panel = Panel(
+        Group(*render_reward_lines(progress.loop), grid, *lines),
+        title=title,
+        title_align="left",
+        expand=False,
+    )
+    return Constrain(panel, _PANEL_COLUMNS)
+
+
+def _stream_column(progress: RunProgress) -> dict[str, str]:
     stream = {
         "examples": f"{progress.examples:,}",
         "rate": formatting.format_rate(progress.examples_per_s),
@@ -243,10 +298,13 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         "event time": formatting.format_timestamp(progress.event_ts_us),
     }
     if progress.staleness_p99_s is not None:
-        median, late = map(
-            formatting.format_seconds, (progress.staleness_p50_s, progress.staleness_p99_s)
-        )
-        stream["staleness"] = f"{median}, p99 {late}"
+        median = formatting.format_seconds(progress.staleness_p50_s)
+        p99 = formatting.format_seconds(progress.staleness_p99_s)
+        stream["staleness"] = f"{median}, p99 {p99}"
+    return stream
+
+
+def _quality_column(progress: RunProgress) -> dict[str, str]:
     quality = {
         "AUC": formatting.format_metric(progress.auc),
         "log loss": formatting.format_metric(progress.log_loss),
@@ -259,47 +317,14 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     }
     if progress.rmse is not None:
         quality = {"RMSE": formatting.format_amount(progress.rmse)}
+
     if (top := progress.retrieval) is not None:
-        found = {f"HR@{top.k}": top.hit_rate, "  popular": top.popular_hit_rate}
+        retrieval = {f"HR@{top.k}": top.hit_rate, "  popular": top.popular_hit_rate}
         if not progress.has_labels:
             quality = {}
-            found |= {f"NDCG@{top.k}": top.ndcg, "coverage": top.coverage}
-        quality |= {name: formatting.format_metric(value) for name, value in found.items()}
-    model = {
-        "rows": f"{progress.rows:,}",
-        "admitted": f"{progress.rows_admitted:,}",
-        "expired": f"{progress.rows_expired:,}",
-        "epoch": f"{progress.epoch:,}",
-    }
-    grid = Table.grid(padding=(0, 1))
-    # Wide enough for most values, so that the panel keeps its size.
-    for width in (len("2023-11-14 22:13:20"), len("0.7512"), len("123,456,789")):
-        grid.add_column(style="dim", no_wrap=True)
-        grid.add_column(style="bold", no_wrap=True, min_width=width)
-        grid.add_column()
-    for row in zip_longest(stream.items(), quality.items(), model.items(), fillvalue=("", "")):
-        grid.add_row(*(text for pair in row for text in (*pair, "")))
-    foot = [
-        f"quarantined {sum(progress.quarantined.values()):,}",
-        *format_nonzero_counts(progress),
-    ]
-    if progress.store is not None:
-        foot.append(f"store {_format_store_status(progress)}")
-    title = Text.assemble(
-        name, " · ", (format_run_state(progress), _STYLES.get(progress.state, "yellow"))
-    )
-    lines = [Text("   ".join(foot))]
-    lines += [
-        Text(condition.text, "red" if condition.flag == "stalled" else "yellow")
-        for condition in current_conditions(progress)
-    ]
-    panel = Panel(
-        Group(*render_reward_lines(progress.loop), grid, *lines),
-        title=title,
-        title_align="left",
-        expand=False,
-    )
-    return Constrain(panel, _PANEL_COLUMNS)
+            retrieval |= {f"NDCG@{top.k}": top.ndcg, "coverage": top.coverage}
+        quality |= {name: formatting.format_metric(value) for name, value in retrieval.items()}
+    return quality
 
 
 def render_reward_lines(metrics: Mapping[str, float | None]) -> list[Text]:

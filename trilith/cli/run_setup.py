@@ -85,12 +85,15 @@ def load_job_for_serving(
         document = document.with_value(("serve", "listen"), listen)
     job = validate_job(document, os.environ)
     require_compatible(job.document)
+
     config = resolve_serve_section(job, replicas)
     if config.is_multiprocess and not has_memory_files():
-        why = "several serving processes need Linux's memory files; leave this key out"
-        job.reject(("serve", "processes"), why)
+        reason = "several serving processes need Linux's memory files; leave this key out"
+        job.reject(("serve", "processes"), reason)
+
     with ExitStack() as stack:
-        if config.is_multiprocess or (trains and not threaded_serving_reason(job.settings)):
+        serves_from_child = trains and not threaded_serving_reason(job.settings)
+        if config.is_multiprocess or serves_from_child:
             from trilith.serving.multiprocess.early_fork import (
                 start_fork_server_early,
                 stop_fork_servers,
@@ -132,7 +135,7 @@ def compile_kernels(
 
 
 def export_for_servers(plan: JobConfig, reporter: Reporter, stop: threading.Event) -> None:
-    """Spare the servers of a job with a serve section the export of its model. Setting `stop` abandons this."""
+    """Export a served module to ONNX now, so that its servers need not. Setting `stop` abandons this."""
     from trilith.model.pipeline import find_module_core
 
     if stop.is_set() or plan.store is None or not plan.serve.is_configured:
@@ -179,7 +182,7 @@ def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Ite
 def create_local_run(
     plan: Plan,
     reporter: Reporter,
-    wanted: ResumeSpec,
+    resume: ResumeSpec,
     *,
     serve: bool,
     stop: threading.Event | None = None,
@@ -209,7 +212,7 @@ def create_local_run(
         serve=serve,
         on_progress=report_progress,
         on_scored=on_scored,
-        resume_from=wanted,
+        resume_from=resume,
         notify=reporter.notify,
         prepare=None if waiting else lambda: compile_kernels(plan, reporter, duty, stop),
         waiting=waiting,
@@ -223,11 +226,11 @@ def start_run(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
 
     with run:
         run.start_servers()
-        reported = AddressMessage if run.fleet.replicas else RoutineMessage
+        message_type = AddressMessage if run.fleet.replicas else RoutineMessage
         if run.admin_address is not None:
-            reporter.notify(reported(f"ps-admin reaches this job at {run.admin_address}"))
+            reporter.notify(message_type(f"ps-admin reaches this job at {run.admin_address}"))
         if run.page_url is not None:
-            reporter.notify(reported(f"status page: {run.page_url}"))
+            reporter.notify(message_type(f"status page: {run.page_url}"))
         if run.events_address is not None:
             reporter.notify(AddressMessage(f"accepting events on {run.events_address}"))
         yield run

@@ -103,10 +103,11 @@ def score(
         job = load_job(job_file)
         require_compatible(job.document, "score")
         with _input_as_path(file) as path:
-            counts, last = _score_file(
+            counts, last_prediction = _score_file(
                 job, path, out, keep or [], store, epoch, target, kind, access
             )
-    _print_summary(out, counts, last, as_json=as_json)
+
+    _print_summary(out, counts, last_prediction, as_json=as_json)
     if counts.records and not counts.predictions:
         typer.echo(f"{file}: no record could be scored", err=True)
         raise typer.Exit(Exit.UNUSABLE)
@@ -187,25 +188,30 @@ def _score_file(
             scorer.newest_event_ts_us,
             has=records.has_column,
         )
-        for name in {*prediction_columns(reader), REJECTED}.intersection(keep):
+
+        clashes = {*prediction_columns(reader), REJECTED}.intersection(keep)
+        if clashes:
+            name = clashes.pop()
             raise typer.BadParameter(
                 f"--keep {name} would replace the output's own column {name}; rename it in {path}"
             )
-        wanted = list(dict.fromkeys([*reader.columns, *keep]))
-        records.check(wanted)
+        input_columns = list(dict.fromkeys([*reader.columns, *keep]))
+        records.check(input_columns)
+
         if reader.lacks_time:
             typer.echo(f"{path} has no event time, so the current time is used", err=True)
         if reader.lacks_slates:
             lists = () if examples.explode is None else examples.explode.lists.values()
-            column = next(iter((*examples.features.slate_columns, *lists)))
+            column = [*examples.features.slate_columns, *lists][0]
             typer.echo(
                 f"{path} has no column {column}, so each record is scored as a slate of one item. This model compares the "
                 "items of a slate: add the column to get the predictions of whole slates",
                 err=True,
             )
+
         with open_predictions(out, output_columns(reader, keep)) as writer:
             counts = score_records(
-                records.reader(wanted).read(records.file, 0),
+                records.reader(input_columns).read(records.file, 0),
                 reader,
                 scorer,
                 writer,
@@ -240,25 +246,26 @@ def _open_scorer(
 
 
 def _print_summary(
-    out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool
+    out: str, counts: ScoreCounts, last_prediction: Prediction | None, *, as_json: bool
 ) -> None:
     from trilith.base import formatting
     from trilith.cli.predict import version_json, version_text
 
     if as_json:
-        found = {
+        summary = {
             "records": counts.records,
             "predictions": counts.predictions,
             "rejected": dict(counts.rejected.most_common()),
-            **(_NO_VERSION if last is None else version_json(last)),
+            **(_NO_VERSION if last_prediction is None else version_json(last_prediction)),
         }
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(summary, indent=2))
         return
-    of_model = "" if last is None else f"; {version_text(last)}"
+
+    version = "" if last_prediction is None else f"; {version_text(last_prediction)}"
     typer.echo(
         f"{out}: {formatting.format_count(counts.predictions, 'prediction')} of "
-        f"{formatting.format_count(counts.records, 'record')}{of_model}",
+        f"{formatting.format_count(counts.records, 'record')}{version}",
         err=True,
     )
-    for reason, n in formatting.limit_reason_counts(counts.rejected):
-        typer.echo(f"  {n:,} × {reason}", err=True)
+    for reason, count in formatting.limit_reason_counts(counts.rejected):
+        typer.echo(f"  {count:,} × {reason}", err=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Annotated
 
 import typer
@@ -106,17 +105,24 @@ def serve(
       trilith serve my-job.yaml --frozen --parts 127.0.0.1:8601 --parts 127.0.0.1:8602
       trilith predict --target 127.0.0.1:8500 --context reader=anna --candidates recipe=r01
     """
-    options = FrozenOptions(epoch, listen, part, parts)
-    if not frozen and options != FrozenOptions(checkpoint=None, listen=listen):
+    options = FrozenOptions(epoch, listen, part, parts, http)
+    needs_frozen = any(value is not None for value in (epoch, part, parts))
+    if needs_frozen and not frozen:
         raise typer.BadParameter("--epoch, --snapshot, --part and --parts require --frozen")
-    numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
+
+    process_counts = {
+        "shards": shards,
+        "standbys": standbys,
+        "workers": workers,
+        "replicas": replicas,
+    }
     if cluster is None and replace:
         raise typer.BadParameter(
             "--replace is for a cluster; add --cluster auto, or use --wait to take over from a local "
             "process"
         )
     if cluster is None:
-        reject_cluster_options(**numbers, show_logs=show_logs)
+        reject_cluster_options(**process_counts, show_logs=show_logs)
     elif http is not None or wait:
         raise typer.BadParameter(
             "--http and --wait do not work with --cluster; set serve.http in the job file, and deploy "
@@ -126,12 +132,13 @@ def serve(
         raise typer.BadParameter(
             "--listen does not work with --cluster; set serve.listen in the job file"
         )
+
     if wait and (from_epoch is not None or reset):
         raise typer.BadParameter(
             "--from and --reset need exclusive use of the store, so they cannot be combined with --wait"
         )
     if frozen:
-        training = {
+        training_options = {
             "--init-from": init_from,
             "--from": from_epoch,
             "--reset": reset,
@@ -140,29 +147,25 @@ def serve(
             "--wait": wait,
             "--cluster": cluster,
         }
-        if wrong := [name for name, value in training.items() if value]:
-            raise typer.BadParameter(
-                f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} only for training; leave "
-                f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
-            )
+        _reject_with_frozen([name for name, value in training_options.items() if value])
+
     subject = str(job_file)
     with exit_on_error(subject):
         if frozen:
-            options = dataclasses.replace(options, http=http)
             serve_frozen(job_file, store, options, plain=plain, quiet=quiet)
         elif cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
             from trilith.job.opening.runtime import ProcessCounts
 
-            shipped = JobText.read(
+            job_text = JobText.read(
                 job_file,
-                spread=ProcessCounts(**numbers),
+                spread=ProcessCounts(**process_counts),
                 store=store,
                 init_from=init_from,
                 serve=True,
                 keep_going=keep_going,
             )
-            where = ClusterOptions(
+            cluster_options = ClusterOptions(
                 cluster,
                 from_epoch,
                 reset,
@@ -171,7 +174,7 @@ def serve(
                 show_logs=show_logs,
                 accepts_change=accept_change,
             )
-            serve_on_cluster(shipped, where, replace=replace)
+            serve_on_cluster(job_text, cluster_options, replace=replace)
         else:
             with load_job_for_serving(
                 job_file, http=http, listen=listen, shares_ports=wait, trains=True
@@ -183,8 +186,21 @@ def serve(
                 from trilith.job.opening.serving import with_serving_process
 
                 plan = with_serving_process(plan, job.settings)
-                wanted = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
-                serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
+                resume = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
+                serve_locally(plan, resume, wait=wait, plain=plain, quiet=quiet)
             subject = plan.name
+
     if not quiet:
         typer.echo(f"{subject}: stopped", err=True)
+
+
+def _reject_with_frozen(options: list[str]) -> None:
+    """Raise BadParameter if any options for training were given."""
+    if not options:
+        return
+    verb = "is" if len(options) == 1 else "are"
+    pronoun = "it" if len(options) == 1 else "them"
+    raise typer.BadParameter(
+        f"{', '.join(options)} {verb} only for training; leave {pronoun} out with --frozen "
+        "(--epoch chooses a checkpoint)"
+    )

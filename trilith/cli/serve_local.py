@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trilith.serving.replica_process import ReplicaProcess
 
 
-def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
+def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
     """Train and serve until a signal arrives. With `wait`, first wait for the store's current job to exit."""
     with (
         StopOnSignal(reloads=True) as signals,
@@ -44,25 +44,30 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
     ):
         if plan.serve.in_child:
             _warm_up_fork_server(plan)
+
         run: LocalRun | None
         if not wait:
-            run = create_local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
+            run = create_local_run(plan, reporter, resume, serve=True, stop=signals.stop)
         else:
             claim_shared_ports(plan, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
             start_tracing(plan.tracing, plan.name)
-            waiting = WaitingProcess(plan, SystemClock(), reporter.notify, Use.of_training(wanted))
+            waiting = WaitingProcess(plan, SystemClock(), reporter.notify, Use.of_training(resume))
             stack.enter_context(waiting)
             compile_kernels(plan, reporter, stop=signals.stop)
-            take = partial(create_local_run, plan, reporter, wanted, serve=True, waiting=waiting)
+
+            take_over = partial(
+                create_local_run, plan, reporter, resume, serve=True, waiting=waiting
+            )
             report = partial(
                 _report_addresses, plan, waiting.replicas, reporter, ", from its checkpoints"
             )
-            run = waiting.wait(take, signals.stop, report)
+            run = waiting.wait(take_over, signals.stop, report)
             if run is None:
                 _report_stopped(signals, reporter)
                 stop_replicas(waiting.replicas, signals.shutdown_delay_s(plan.serve.notice_s))
                 return
+
         with start_run(run, reporter):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
             if all(replica.uses_child_processes for replica in run.fleet.replica_processes):
@@ -82,7 +87,8 @@ def _warm_up_fork_server(plan: Plan) -> None:
 
 
 def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
-    has_left = threading.Event()
+    """Train until a signal has arrived and the servers have finished their requests."""
+    drained = threading.Event()
 
     def drain_on_stop() -> None:
         try:
@@ -90,31 +96,31 @@ def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
             _report_stopped(signals, reporter)
             run.stop_serving(signals.shutdown_delay_s(run.coordinator.plan.serve.notice_s))
         finally:
-            has_left.set()
+            drained.set()
 
-    leaving = threading.Thread(target=drain_on_stop, name="leave", daemon=True)
-    leaving.start()
+    drain_thread = threading.Thread(target=drain_on_stop, name="leave", daemon=True)
+    drain_thread.start()
     try:
-        run.run(has_left, hold=True)
+        run.run(drained, hold=True)
     except (SourceError, UnusableDataError) as error:
         # Bad data must not take down a previously trained model that users depend on.
         if isinstance(error, UnusableDataError) and not run.progress().examples_before:
             raise
         reporter.notify(f"{error}; still serving the model trained so far")
-        run.serve_until_stopped(has_left)
+        run.serve_until_stopped(drained)
         raise
     finally:
         signals.stop.set()
-        leaving.join()
+        drain_thread.join()
 
 
 def _report_addresses(
-    plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
+    plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, suffix: str = ""
 ) -> None:
     if urls := [replica.http_url for replica in replicas if replica.http_url]:
         reporter.notify(AddressMessage(f"serving HTTP at {', '.join(urls)}"))
     addresses = ", ".join(replica.address for replica in replicas)
-    reporter.notify(AddressMessage(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops"))
+    reporter.notify(AddressMessage(f"serving {plan.name} on {addresses}{suffix}; Ctrl-C stops"))
 
 
 def _report_stopped(signals: StopOnSignal, reporter: Reporter) -> None:

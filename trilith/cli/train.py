@@ -99,10 +99,16 @@ def train(
       trilith train my-job.yaml --cluster local --workers 2
       trilith train my-job.yaml --cluster auto --shards 4 --standbys 1 --workers 8
     """
-    numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
+    process_counts = {
+        "shards": shards,
+        "standbys": standbys,
+        "workers": workers,
+        "replicas": replicas,
+    }
     if cluster is None:
-        reject_cluster_options(**numbers, show_logs=show_logs)
+        reject_cluster_options(**process_counts, show_logs=show_logs)
     check_predictions_option(predictions, on_cluster=cluster is not None)
+
     with exit_on_error(str(job_file)):
         check_outputs(job_file, json_file, report, predictions)
         if max_examples == 0:
@@ -111,19 +117,20 @@ def train(
             start = load_job(job_file).settings.init_from
             if init_from or start is None or start.url:
                 raise typer.BadParameter("--max-examples 0 needs files to import in init_from")
+
         if cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
             from trilith.job.opening.runtime import ProcessCounts
 
-            shipped = JobText.read(
+            job_text = JobText.read(
                 job_file,
-                spread=ProcessCounts(**numbers),
+                spread=ProcessCounts(**process_counts),
                 store=store,
                 init_from=init_from,
                 max_examples=max_examples,
                 keep_going=keep_going,
             )
-            where = ClusterOptions(
+            cluster_options = ClusterOptions(
                 cluster,
                 from_epoch,
                 reset,
@@ -132,11 +139,12 @@ def train(
                 show_logs=show_logs,
                 accepts_change=accept_change,
             )
-            written = ReportFile(job_file, report, none=no_report)
+            report_file = ReportFile(job_file, report, is_disabled=no_report)
             code = train_on_cluster(
-                shipped, where, json_file=json_file, report=written, digest=digest
+                job_text, cluster_options, json_file=json_file, report=report_file, digest=digest
             )
             raise typer.Exit(code)
+
         plan = build_plan(
             job_file,
             max_examples=max_examples,
@@ -144,18 +152,25 @@ def train(
             init_from=init_from,
             keep_going=keep_going,
         )
-        wanted = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
-        written = ReportFile(job_file, report, none=no_report)
-        with PredictionsFile(job_file, plan, predictions) as scored:
+        resume = resume_spec(plan, from_epoch, reset, accepts_change=accept_change)
+        report_file = ReportFile(job_file, report, is_disabled=no_report)
+        with PredictionsFile(job_file, plan, predictions) as predictions_file:
             code = _train(
-                plan, wanted, json_file, written, scored, digest=digest, plain=plain, quiet=quiet
+                plan,
+                resume,
+                json_file,
+                report_file,
+                predictions_file,
+                digest=digest,
+                plain=plain,
+                quiet=quiet,
             )
     raise typer.Exit(code)
 
 
 def _train(
     plan: Plan,
-    wanted: ResumeSpec,
+    resume: ResumeSpec,
     json_file: Path | None,
     report: ReportFile,
     predictions: PredictionsFile,
@@ -185,7 +200,7 @@ def _train(
                 create_local_run(
                     plan,
                     reporter,
-                    wanted,
+                    resume,
                     serve=False,
                     stop=signals.stop,
                     on_progress=report.record,
@@ -194,9 +209,10 @@ def _train(
                 reporter,
             ) as run,
         ):
-            before = run.progress()
-            predictions.check_resumed(before)
+            at_start = run.progress()
+            predictions.check_resumed(at_start)
             progress, failure = _run_to_end(run, signals.stop)
+
             may_grow = plan.source.may_grow and not plan.source.is_live
             if progress.stopped:
                 reporter.notify(RoutineMessage(f"stopped by {signals.signal_name}"))
@@ -206,18 +222,19 @@ def _train(
                         "there are no more records yet; set source.follow: true to wait for new ones"
                     )
                 )
+
             metrics = run.metrics
-            found = run_results(plan.name, progress, metrics, run.digest() if digest else None)
+            results = run_results(plan.name, progress, metrics, run.digest() if digest else None)
             if failure is None:
                 export_for_servers(plan, reporter, signals.stop)
-        show_run_results(found, json_file)
-        report.write(plan, progress, metrics, found)
+
+        show_run_results(results, json_file)
+        report.write(plan, progress, metrics, results)
         predictions.write(progress)
+
         if failure is not None:
-            if (
-                isinstance(failure, UnusableDataError)
-                and progress.saved_epoch != before.saved_epoch
-            ):
+            has_saved = progress.saved_epoch != at_start.saved_epoch
+            if isinstance(failure, UnusableDataError) and has_saved:
                 typer.echo(
                     f"epoch {progress.saved_epoch} is saved, and is already past some of these records; "
                     "to read them again, resume from an earlier checkpoint (--from EPOCH), or use "

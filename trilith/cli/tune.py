@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.tools.compare.configurations import JobVariant
     from trilith.tools.compare.tuning import SearchTrial
 
-_SHOWN = 10
+_TRIALS_SHOWN = 10
 
 
 def tune(
@@ -101,16 +101,20 @@ def tune(
         check_outputs(job_file, target, json_file)
         if out is None and is_foreign_file(target, "trilith tune"):
             raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
+
         dimensions = [parse_dimension(option) for option in search]
         budget = Budget(trials, None if time is None else to_seconds(time), together)
-        fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
+        fixed_keys = {searched.path for searched in dimensions if len(searched.choices) == 1}
         first_round: list[TrialConfig] = []
 
         def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
-            variants = [_make_job_variant(job_file, changes, fixed) for changes in tried]
+            variants = [_make_job_variant(job_file, changes, fixed_keys) for changes in tried]
             settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
-            first_round[:] = first_round or settings
+            # The first round chooses the loss, so that the trials of all rounds are comparable.
+            if not first_round:
+                first_round.extend(settings)
             settings = with_common_loss(settings, first_round)
+
             results = run_comparison(settings, reporter, signals.stop, server, keep_all=False)
             if signals.stop.is_set():
                 return None
@@ -121,14 +125,14 @@ def tune(
         with StopOnSignal() as signals:
             with open_reporter(job_file.stem, plain=plain, quiet=quiet) as reporter:
                 on_round = partial(_report_best_trial, reporter)
-                found = search_for(
+                ranked = search_for(
                     dimensions, budget, compare, SystemClock(), seed=seed, on_round=on_round
                 )
-            if found:
-                _print_trials(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
-                _write_tuned_job(job_file, target, found)
+            if ranked:
+                _print_trials(ranked, f"{job_file.stem}: {len(ranked)} settings tried, seed {seed}")
+                _write_tuned_job(job_file, target, ranked)
                 if json_file is not None:
-                    _write_json(json_file, target, found)
+                    _write_json(json_file, target, ranked)
     raise typer.Exit(signals.exit_code)
 
 
@@ -142,53 +146,55 @@ def _require_tune_extra() -> None:
 
 def _check_output_path(job_file: Path, target: Path) -> None:
     # Unlike Path.resolve(), this tolerates symlink loops.
-    resolved, own = (Path(os.path.realpath(path)) for path in (target, job_file))
-    if resolved.parent != own.parent:
+    resolved = Path(os.path.realpath(target))
+    original = Path(os.path.realpath(job_file))
+    if resolved.parent != original.parent:
         raise RunError(
             f"{target} is not in the job file's folder, so its relative paths would break; write it "
             "next to the job file, and move it afterward"
         )
-    if resolved == own:
+    if resolved == original:
         raise RunError(f"the output {target} is the job file itself; change --out")
 
 
 def _make_job_variant(
-    job_file: Path, changes: Mapping[KeyPath, Any], fixed: set[KeyPath]
+    job_file: Path, changes: Mapping[KeyPath, Any], fixed_keys: set[KeyPath]
 ) -> JobVariant:
     """Return the job with these changes, named after those that differ between trials."""
     from trilith.tools.compare.configurations import JobVariant, variant_name
 
-    varied = {path: value for path, value in changes.items() if path not in fixed}
+    varied = {path: value for path, value in changes.items() if path not in fixed_keys}
     return JobVariant(job_file, variant_name(varied) or "the job as it is", changes)
 
 
-def _report_best_trial(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
+def _report_best_trial(reporter: Reporter, ranked: Sequence[SearchTrial]) -> None:
     from trilith.base.formatting import shorten
     from trilith.base.units import RoutineMessage
 
-    best = found[0]
-    line = f"{len(found)} settings tried; best loss so far {best.loss:.4f}: {best.trial.name}"
+    best = ranked[0]
+    line = f"{len(ranked)} settings tried; best loss so far {best.loss:.4f}: {best.trial.name}"
     reporter.notify(RoutineMessage(shorten(line)))
 
 
-def _print_trials(found: Sequence[SearchTrial], title: str) -> None:
+def _print_trials(ranked: Sequence[SearchTrial], title: str) -> None:
     from trilith.cli.compare import print_comparison
     from trilith.tools.compare.findings import rank_trials
 
-    whole = [trial.trial for trial in found if trial.trial.stopped_with is None]
-    compared = rank_trials(whole[:_SHOWN])
+    finished = [entry.trial for entry in ranked if entry.trial.stopped_with is None]
+    compared = rank_trials(finished[:_TRIALS_SHOWN])
     if compared is not None:
-        print_comparison(title, whole, compared)
+        print_comparison(title, finished, compared)
 
 
-def _write_tuned_job(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
+def _write_tuned_job(job_file: Path, target: Path, ranked: Sequence[SearchTrial]) -> None:
     from trilith.job import load_job
     from trilith.tools.compare.job_text import apply_changes_to_text
 
-    best = found[0]
+    best = ranked[0]
     if not best.changes:
         typer.echo("no trial beat the original settings; no job file was written")
         return
+
     loss_name = best.trial.plan.train.metrics.loss_name
     heading = f"{job_file.name} as tuned by trilith tune: {loss_name} {best.loss:.4f}"
     text = apply_changes_to_text(job_file.read_text(encoding="utf-8"), best.changes, heading)

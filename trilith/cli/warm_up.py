@@ -73,6 +73,7 @@ def warm_up(
     # Otherwise kernels found in that folder would not be compiled.
     if os.environ.get(VARIABLE):
         del os.environ[VARIABLE]
+
     with (
         exit_on_error(_NAME, as_json=as_json),
         StopOnSignal() as signals,
@@ -106,6 +107,7 @@ def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> Writ
             # Keep the portable code out of the regular cache.
             NUMBA_CACHE_DIR=stack.enter_context(TemporaryDirectory(prefix="trilith-")),
         )
+
     folder = WritableKernelFolder(out.absolute(), target)
     use_writable_folder(folder)
     return folder
@@ -127,20 +129,21 @@ def _compile_kernels(job_file: Path | None, folder: WritableKernelFolder | None)
 def _print_summary(folder: WritableKernelFolder | None, took_s: float, *, as_json: bool) -> None:
     from trilith.base.jit.kernel_folder import WHEEL_KERNELS, active_kernel_folder
 
-    found: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
+    summary: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
     place = "this machine's cache" if active_kernel_folder() is None else "the installed wheel"
-    reported = f"kernels are in {place}, after {took_s:.0f} s"
+    message = f"kernels are in {place}, after {took_s:.0f} s"
     if folder is not None:
         files = folder.files()
         size = sum(file.stat().st_size for file in files)
-        found.update(
+        summary.update(
             folder=str(folder.path),
             target=folder.target.cpu,
             kernels=len(files),
             added=folder.added,
             bytes=size,
         )
-        reported = f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s"
+        message = f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s"
         if folder.path.resolve() != WHEEL_KERNELS.resolve():
-            reported += f"; set TRILITH_KERNELS={folder.path}"
-    typer.echo(json.dumps({**found, "took_s": round(took_s, 3)}) if as_json else reported)
+            message += f"; set TRILITH_KERNELS={folder.path}"
+
+    typer.echo(json.dumps({**summary, "took_s": round(took_s, 3)}) if as_json else message)

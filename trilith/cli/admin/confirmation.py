@@ -20,7 +20,7 @@ Report = TypeVar("Report")
 def run_confirmed(
     session: Session,
     change: Callable[[bool], Report],
-    text_of: Callable[[Report], str],
+    format_report: Callable[[Report], str],
     question: str,
     *,
     yes: bool,
@@ -36,20 +36,23 @@ def run_confirmed(
             "nothing was done: this command needs confirmation, but standard input is not a terminal. "
             "Give --dry-run to preview the change, or --yes to apply it"
         )
+
     if dry_run or not yes:
         planned = change(True)
         if dry_run:
-            session.show(planned, lambda: text_of(planned))
+            session.show(planned, lambda: format_report(planned))
             return
-        session.notify(text_of(planned))
+
+        session.notify(format_report(planned))
         try:
             confirmed = typer.confirm(question, err=True)
         except typer.Abort:
             confirmed = False
         if not confirmed:
             raise NotConfirmedError("nothing was done: the change was not confirmed")
-    done = change(False)
-    session.show(done, lambda: text_of(done))
+
+    report = change(False)
+    session.show(report, lambda: format_report(report))
 
 
 def is_interactive() -> bool:

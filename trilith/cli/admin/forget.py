@@ -47,10 +47,10 @@ def forget(
 
 
 def _format_report(report: ForgetReport) -> str:
-    done = f"{'would delete' if report.dry_run else 'deleted'} {report.ids:,} ID(s) of {report.feature}"
+    summary = f"{'would delete' if report.dry_run else 'deleted'} {report.ids:,} ID(s) of {report.feature}"
     if not (report.dry_run or report.is_complete):
-        done += "; the deletion is saved, and the job completes it once all its processes run"
-    lines = [done, "data may remain in:"]
+        summary += "; the deletion is saved, and the job completes it once all its processes run"
+    lines = [summary, "data may remain in:"]
     for entry in report.remaining:
         after = f" (after {format_duration(entry.retention_s)})" if entry.retention_s else ""
         lines.append(f"  {entry.what}: until {entry.until}{after}")

@@ -18,6 +18,8 @@ from trilith.ps.stream import display_names
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from rich.console import RenderableType
+
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
     from trilith.ps.store.reading.diff import CheckpointDiff
@@ -30,6 +32,7 @@ _LAST_IDENTITY = (1 << IDENTITY_BITS) - 1
 _FID = re.compile(r"[0-9]{1,20}")
 _NUMBER = re.compile(r"[+-]?[0-9]+")
 _PAIR = re.compile(r"([0-9]{1,5}):(.*)", re.DOTALL)
+# An integer without leading zeros is its own identity if it fits. Other values are hashed.
 _INTEGER = re.compile(r"0|[1-9][0-9]{0,14}")
 _WEIGHTS_SHOWN = 8
 
@@ -86,17 +89,18 @@ def inspect_fid(
     feature, _, value = fid.partition(":")
     if not value or not feature or feature.isdigit():
         number = parse_fid(fid)
-        named = None
+        feature_name = None
     else:
         # Use a placeholder slot, in which an older job that ignores feature names finds nothing.
         number = parse_fid(f"{_LAST_SLOT}:{value}")
-        named = feature
+        feature_name = feature
+
     job = session.running_job_client() if at is None else None
     with show_progress("reading"):
         if job is not None:
-            rows = job.inspect_fid(number, table, named)
+            rows = job.inspect_fid(number, table, feature_name)
         else:
-            rows = session.store().inspect_fid(number, table, named, at=at)
+            rows = session.store().inspect_fid(number, table, feature_name, at=at)
     response = {"rows": [row_to_json(row) for row in rows]}
     session.show(response, lambda: _render_rows(rows))
 
@@ -159,12 +163,14 @@ def parse_fid(text: str) -> int:
     """Parse a feature ID given as an integer or as SLOT:VALUE. Raises SpecError."""
     if _FID.fullmatch(text) and int(text) <= _LAST_FID:
         return int(text)
+
     pair = _PAIR.fullmatch(text)
     if pair is None or int(pair[1]) > _LAST_SLOT:
         raise SpecError(
             f"{text!r} is not a feature ID (fid): give a 64-bit integer, or SLOT:VALUE such as 3:42 or "
             f"3:Drama, where SLOT is a number up to {_LAST_SLOT} or a feature name"
         )
+
     slot = int(pair[1])
     value = pair[2]
     if _INTEGER.fullmatch(value) and int(value) <= _LAST_IDENTITY:
@@ -192,13 +198,13 @@ def row_to_json(row: InspectedRow) -> dict[str, Any]:
 def slots_to_json(slots: Sequence[InspectedSlot]) -> dict[str, Any]:
     return {
         "slots": [
-            {**asdict(found), "examples": [row_to_json(row) for row in found.examples]}
-            for found in slots
+            {**asdict(slot), "examples": [row_to_json(row) for row in slot.examples]}
+            for slot in slots
         ]
     }
 
 
-def _render_rows(rows: Sequence[InspectedRow]) -> Any:
+def _render_rows(rows: Sequence[InspectedRow]) -> RenderableType:
     from trilith.cli.admin import screen
 
     if not rows:
@@ -219,15 +225,16 @@ def _render_rows(rows: Sequence[InspectedRow]) -> Any:
             _format_floats(row.weights),
             _format_floats(row.state),
         )
-    counted = {
+
+    statistics = {
         row.fid: f"{screen.format_row_id(row)}: {row.counted}" for row in rows if row.counted
     }
-    if not counted:
+    if not statistics:
         return table
     from rich.console import Group
     from rich.text import Text
 
-    return Group(table, Text("statistics from the stream", "bold"), *map(Text, counted.values()))
+    return Group(table, Text("statistics from the stream", "bold"), *map(Text, statistics.values()))
 
 
 def _format_time(at_s: int | None) -> str:
@@ -236,17 +243,17 @@ def _format_time(at_s: int | None) -> str:
 
 def _format_floats(values: Sequence[float]) -> str:
     shown = " ".join(f"{value:.4g}" for value in values[:_WEIGHTS_SHOWN])
-    left = len(values) - _WEIGHTS_SHOWN
-    return f"{shown} and {left} more" if left > 0 else shown
+    omitted = len(values) - _WEIGHTS_SHOWN
+    return f"{shown} and {omitted} more" if omitted > 0 else shown
 
 
-def render_slots(slots: Sequence[InspectedSlot]) -> Any:
+def render_slots(slots: Sequence[InspectedSlot]) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
     if not slots:
         return "no table has that slot"
-    parts: list[Any] = []
+    parts: list[RenderableType] = []
     for slot in slots:
         oldest = _format_time(slot.oldest_seen_s)
         newest = _format_time(slot.newest_seen_s)
@@ -261,7 +268,7 @@ def render_slots(slots: Sequence[InspectedSlot]) -> Any:
     return Group(*parts)
 
 
-def _render_diff(report: CheckpointDiff) -> Any:
+def _render_diff(report: CheckpointDiff) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
@@ -272,6 +279,7 @@ def _render_diff(report: CheckpointDiff) -> Any:
         f"{formatting.format_timestamp(report.event_ts_us_after)}",
         "not bold",
     )
+
     tables = screen.make_table(
         "table", "rows before", "after", "added", "removed", "changed", "largest change", "of fid",
         text=("table",),
@@ -288,7 +296,8 @@ def _render_diff(report: CheckpointDiff) -> Any:
             if table.largest_fid is None
             else screen.format_fid(table.largest_fid),
         )
-    parts: list[Any] = [title, tables]
+    parts: list[RenderableType] = [title, tables]
+
     if report.dense:
         dense = screen.make_table(
             "dense variable", "difference", "largest change", text=("dense variable", "difference")
@@ -297,10 +306,13 @@ def _render_diff(report: CheckpointDiff) -> Any:
             change = formatting.format_number(variable.largest_change, 6)
             dense.add_row(variable.variable, variable.how, change)
         parts.append(dense)
+
     if report.positions:
-        moved = screen.make_table("partition", "before", "after", text=("partition",))
+        positions = screen.make_table("partition", "before", "after", text=("partition",))
         for partition, name in display_names(report.positions).items():
             before, after = report.positions[partition]
-            moved.add_row(name, formatting.format_number(before), formatting.format_number(after))
-        parts.append(moved)
+            positions.add_row(
+                name, formatting.format_number(before), formatting.format_number(after)
+            )
+        parts.append(positions)
     return Group(*parts)

@@ -28,11 +28,11 @@ _POLL_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 
 
-def run_operation(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
+def run_operation(job: AdminClient, name: str, progress_text: str, operation: Callable[[], T]) -> T:
     """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
-    is the operation's name in the job's status, and `what` is the progress text.
+    is the operation's name in the job's status, and `progress_text` is the progress text.
     """
     # The call runs in a thread, so that this one can receive Ctrl-C, even while that thread starts.
     call = Future[T]()
@@ -41,35 +41,36 @@ def run_operation(job: AdminClient, name: str, what: str, do: Callable[[], T]) -
         try:
             if not has_begun:
                 has_begun = True
-                run_in_background(do, "operation", call)
-            with show_progress(what) as step:
+                run_in_background(operation, "operation", call)
+            with show_progress(progress_text) as step:
                 while wait([call], _POLL_S).not_done:
-                    _poll_progress(job, name, what, step)
+                    _poll_progress(job, name, progress_text, step)
             return call.result()
         except KeyboardInterrupt:
             if not _prompt_to_cancel(job, name):
                 raise typer.Exit(AdminExit.INTERRUPTED) from None
 
 
-def _poll_progress(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
+def _poll_progress(job: AdminClient, name: str, progress_text: str, step: ProgressText) -> None:
     try:
-        found = [
+        matching = [
             operation
             for operation in job.status(within_s=_CALL_TIMEOUT_S).operations
             if operation.name == name
         ]
     except AdminTimeoutError:
-        step(f"{what}: the job is not responding")
+        step(f"{progress_text}: the job is not responding")
         return
     except PsError:
         return
-    waits_for = next((operation.waits_for for operation in found), None)
-    step(f"{what}: waiting for {waits_for}" if waits_for else what)
+
+    waits_for = next((operation.waits_for for operation in matching), None)
+    step(f"{progress_text}: waiting for {waits_for}" if waits_for else progress_text)
 
 
 def _prompt_to_cancel(job: AdminClient, name: str) -> bool:
     """Ask the user whether to cancel an operation. Return True if the caller should wait for its result."""
-    left = (
+    still_running = (
         f"{name} is still running: see ps-admin status; to cancel it, run ps-admin cancel "
         f"{shlex.quote(name)}"
     )
@@ -83,5 +84,5 @@ def _prompt_to_cancel(job: AdminClient, name: str) -> bool:
     except PsError as error:
         typer.echo(f"{error}; waiting for it to finish (press Ctrl-C again to exit)", err=True)
         return True
-    typer.echo(left, err=True)
+    typer.echo(still_running, err=True)
     return False

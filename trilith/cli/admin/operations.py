@@ -214,8 +214,8 @@ def scale(
         raise SpecError("there is nothing to change; pass --workers, --replicas or both")
     job = session.job_client()
     change = partial(job.scale, workers=workers, replicas=replicas)
-    done = run_operation(job, operation_names.SCALE, "scaling", change)
-    session.show(done, lambda: str(done))
+    report = run_operation(job, operation_names.SCALE, "scaling", change)
+    session.show(report, lambda: str(report))
 
 
 @session_command
@@ -237,8 +237,8 @@ def failover(
     """
     job = session.job_client()
     name = operation_names.failover_label(shard)
-    done = run_operation(job, name, f"replacing shard {shard}", lambda: job.failover(shard))
-    session.show(done, lambda: _format_failover_result(done))
+    report = run_operation(job, name, f"replacing shard {shard}", lambda: job.failover(shard))
+    session.show(report, lambda: _format_failover_result(report))
 
 
 @session_command
@@ -303,9 +303,9 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
             rows = running.expire(dry_run=True) if running else session.store().count_expired()
         return {"dry_run": True, "rows_expired": dict(rows)}
 
-    asks = not yes and is_interactive()
+    prompts = not yes and is_interactive()
     run_confirmed(
-        session, apply_expiry, _format_expire_result, "Free them?", yes=not asks, dry_run=dry_run
+        session, apply_expiry, _format_expire_result, "Free them?", yes=not prompts, dry_run=dry_run
     )
 
 
@@ -346,19 +346,19 @@ def _format_rollback_result(report: RollbackReport) -> str:
     from trilith.base import formatting
     from trilith.cli.admin import screen
 
-    would = "would go" if report.dry_run else "went"
-    skips, again = (
-        screen.format_skips(ranges, report.positions)
-        for ranges in (report.skips, report.learned_again)
-    )
+    verb = "would go" if report.dry_run else "went"
+    skips = screen.format_skips(report.skips, report.positions)
+    unskipped = screen.format_skips(report.learned_again, report.positions)
+
     lines = [
-        f"{would} back from epoch {report.from_epoch} to {report.to_epoch}",
+        f"{verb} back from epoch {report.from_epoch} to {report.to_epoch}",
         f"  replicas: {report.rows_changed:,} rows to change, {report.rows_removed:,} to remove",
         f"  stream: replayed from {screen.format_positions(report.positions)}",
         f"  skipped: {skips or 'nothing'}",
-        *([f"  no longer skipped: {again}"] if again else []),
-        f"  continues as epoch {report.epoch}, generation {report.generation}",
     ]
+    if unskipped:
+        lines.append(f"  no longer skipped: {unskipped}")
+    lines.append(f"  continues as epoch {report.epoch}, generation {report.generation}")
     if not report.dry_run:
         lines.append(f"  training was stopped for {formatting.format_seconds(report.seconds)}")
     return "\n".join(lines)
@@ -367,10 +367,10 @@ def _format_rollback_result(report: RollbackReport) -> str:
 def _format_reshard_result(report: ReshardReport) -> str:
     from trilith.base import formatting
 
-    would = "would go" if report.dry_run else "went"
+    verb = "would go" if report.dry_run else "went"
     took = "" if report.dry_run else f", in {formatting.format_seconds(report.seconds)}"
     return (
-        f"{would} from {report.shards_before} to {report.shards_after} shards with {report.rows:,} "
+        f"{verb} from {report.shards_before} to {report.shards_after} shards with {report.rows:,} "
         f"rows{took}; continues as epoch {report.epoch}, generation {report.generation}"
         + (f"\n  {report.room}" if report.room else "")
     )

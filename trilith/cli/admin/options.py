@@ -57,7 +57,7 @@ _COMMON: dict[str, Any] = {
         typer.Option("--json", help="Print the result as JSON.", rich_help_panel=_PANEL),
     ],
 }
-_ABSENT = {"target": "", "as_json": False}
+_DEFAULTS = {"target": "", "as_json": False}
 
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Preview the change without applying it.")]
@@ -80,14 +80,14 @@ def session_command(
     """
 
     @wraps(function)
-    def command(**given: Any) -> None:
-        common: dict[str, Any] = {name: given.pop(name) for name in _COMMON}
+    def command(**arguments: Any) -> None:
+        common: dict[str, Any] = {name: arguments.pop(name) for name in _COMMON}
         access = AccessOptions("admin", **{name: common.pop(name) for name in OPTIONS})
         with codes(as_json=common["as_json"]), Session(access=access, **common) as session:
-            function(session, **given)
+            function(session, **arguments)
 
-    own = list(inspect.signature(function).parameters.values())[1:]
-    return with_parameters(command, own, _COMMON, _ABSENT)
+    _session, *declared = inspect.signature(function).parameters.values()
+    return with_parameters(command, declared, _COMMON, _DEFAULTS)
 
 
 def parse_size_option(text: str) -> int:
@@ -108,7 +108,7 @@ def parse_seconds(text: str) -> float:
 
 def parse_skip_ranges(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
     """Parse the values of --skip and --skip-time into sorted, merged ranges. Raises SpecError."""
-    found: list[Skips] = [{EVENT_TIME: (_parse_time_range(text),)} for text in times]
+    ranges: list[Skips] = [{EVENT_TIME: (_parse_time_range(text),)} for text in times]
     for text in texts:
         match = _SKIP.fullmatch(text)
         if match is None:
@@ -119,18 +119,20 @@ def parse_skip_ranges(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
         end = int(match["end"])
         if begin >= end:
             raise SpecError(f"--skip {text!r} is empty; END must be after BEGIN")
-        found.append({match["partition"]: ((begin, end),)})
-    return union_ranges(*found)
+        ranges.append({match["partition"]: ((begin, end),)})
+    return union_ranges(*ranges)
 
 
 def _parse_time_range(text: str) -> tuple[int, int]:
     try:
-        begin, end = (timestamp_us(datetime.fromisoformat(part)) for part in text.split("/"))
+        begin_time, end_time = map(datetime.fromisoformat, text.split("/"))
+        begin = timestamp_us(begin_time)
+        end = timestamp_us(end_time)
     except ValueError:
         raise SpecError(
             f"--skip-time {text!r} is not BEGIN/END; for instance 2026-12-01T09:00/2026-12-01T11:30"
         ) from None
-    if not 0 <= begin < end or datetime.fromisoformat(text.split("/")[1]).year >= MAXYEAR:
+    if not 0 <= begin < end or end_time.year >= MAXYEAR:
         raise SpecError(
             f"--skip-time {text!r} is invalid; END must be after BEGIN, in the years 1970 to 9998"
         )

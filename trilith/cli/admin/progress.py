@@ -22,11 +22,11 @@ _LOG_INTERVAL_S = 10.0
 class ProgressText:
     """The current progress text of a command. Call it with a string to update the text."""
 
-    def __init__(self, what: str) -> None:
-        self.what = what
+    def __init__(self, text: str) -> None:
+        self.text = text
 
-    def __call__(self, what: str) -> None:
-        self.what = what
+    def __call__(self, text: str) -> None:
+        self.text = text
 
 
 # The text of the outermost show_progress() call. A process runs only one command.
@@ -34,21 +34,22 @@ _current: list[ProgressText] = []
 
 
 @contextmanager
-def show_progress(what: str) -> Iterator[ProgressText]:
+def show_progress(text: str) -> Iterator[ProgressText]:
     """Show a progress text and the elapsed time, on one updating line or as log lines.
 
     A nested call temporarily replaces the text of the outermost call.
     """
     if _current:
         outer = _current[0]
-        before = outer.what
-        outer.what = what
+        outer_text = outer.text
+        outer.text = text
         try:
             yield outer
         finally:
-            outer.what = before
+            outer.text = outer_text
         return
-    step = ProgressText(what)
+
+    step = ProgressText(text)
     done = threading.Event()
     printer = threading.Thread(
         target=_print_progress, args=(step, done), name="progress", daemon=True
@@ -66,20 +67,24 @@ def show_progress(what: str) -> Iterator[ProgressText]:
 
 def _print_progress(step: ProgressText, done: threading.Event) -> None:
     clock = SystemClock()
-    is_screen = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
     began_s = clock.monotonic_s()
     wait_s = _QUIET_S
     longest = 0
+
     while not done.wait(wait_s):
         elapsed = f"{clock.monotonic_s() - began_s:.0f} s"
         # A line that wraps cannot be overwritten. Without Unicode, the ellipsis becomes three dots.
-        columns = is_screen and os.get_terminal_size(sys.stderr.fileno()).columns
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns if is_terminal else 0
         width = min(columns or LINE_COLUMNS, LINE_COLUMNS) - len(f" ... {elapsed}")
-        line = f"{shorten(step.what, width).removesuffix('...')} … {elapsed}"
+        line = f"{shorten(step.text, width).removesuffix('...')} … {elapsed}"
+
+        # Padding overwrites the rest of an earlier, longer line.
         longest = max(longest, len(line))
-        sys.stderr.write(f"\r{line:<{longest}}" if is_screen else f"{line}\n")
+        sys.stderr.write(f"\r{line:<{longest}}" if is_terminal else f"{line}\n")
         sys.stderr.flush()
-        wait_s = _SCREEN_INTERVAL_S if is_screen else _LOG_INTERVAL_S
-    if is_screen and longest:
+        wait_s = _SCREEN_INTERVAL_S if is_terminal else _LOG_INTERVAL_S
+
+    if is_terminal and longest:  # erase the line
         sys.stderr.write(f"\r{'':<{longest}}\r")
         sys.stderr.flush()

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 # Positions of more partitions than this are summarized.
 _PARTITIONS_SHOWN = 3
 
+# A feature ID has its slot above this many bits.
+_IDENTITY_BITS = 48
+
 # A timestamp wraps between its date and its time of day.
 _DATE_COLUMNS = 10
 
@@ -41,7 +44,9 @@ def make_table(*headings: str, text: Collection[str] = (), times: Collection[str
 
 
 def format_fid(value: int) -> str:
-    return f"{value >> 48}:{value & ((1 << 48) - 1)}"
+    """Format a feature ID as SLOT:IDENTITY."""
+    slot, identity = divmod(value, 1 << _IDENTITY_BITS)
+    return f"{slot}:{identity}"
 
 
 def format_row_id(row: InspectedRow) -> str:
@@ -49,19 +54,19 @@ def format_row_id(row: InspectedRow) -> str:
     return format_fid(row.fid) if row.name is None else f"{format_fid(row.fid)} {row.name}"
 
 
-def format_positions(found: Mapping[str, int]) -> str:
+def format_positions(positions: Mapping[str, int]) -> str:
     """Format the stream offset of each partition on one line, or only the total if there are many partitions."""
-    if len(found) > _PARTITIONS_SHOWN:
-        return f"{sum(found.values()):,} records of {len(found):,} partitions"
-    titles = display_names(found)
+    if len(positions) > _PARTITIONS_SHOWN:
+        return f"{sum(positions.values()):,} records of {len(positions):,} partitions"
+    titles = display_names(positions)
     # Partition "1" of a log is stored before the log's first partition, but is shown after it.
-    names = sorted(found, key=lambda name: titles[name] != display_name(name))
-    return ", ".join(f"{titles[name]} at {found[name]:,}" for name in names) or UNKNOWN
+    names = sorted(positions, key=lambda name: titles[name] != display_name(name))
+    return ", ".join(f"{titles[name]} at {positions[name]:,}" for name in names) or UNKNOWN
 
 
-def format_skips(found: Skips, partitions: Collection[str]) -> str:
+def format_skips(skips: Skips, partitions: Collection[str]) -> str:
     """Format skipped ranges on one line. `partitions` are the stream's, which determine the display names."""
-    return format_ranges(found, display_names([*found, *partitions]))
+    return format_ranges(skips, display_names([*skips, *partitions]))
 
 
 def format_percentage(share: float) -> str:
@@ -72,11 +77,12 @@ def describe_trainer(trainer: Trainer | None) -> str:
     """Describe the job that trains a model: its name, host and liveness."""
     if trainer is None:
         return UNKNOWN
-    where = f"{trainer.job}, pid {trainer.pid} on {trainer.host}" if trainer.pid else trainer.job
+    process = f"{trainer.job}, pid {trainer.pid} on {trainer.host}" if trainer.pid else trainer.job
     silent = f" for {format_elapsed(trainer.silent_s or 0.0)}"
     ended = ": has ended"
     if trainer.ended_us is not None:
         ended = f": ended at {format_timestamp(trainer.ended_us)}"
+
     suffixes = {
         "alive": "",
         "silent": f": no heartbeat{silent}",
@@ -85,4 +91,4 @@ def describe_trainer(trainer: Trainer | None) -> str:
         "vanished": f": has died, no heartbeat{silent}",
         "unknown": ": its store cannot be read",
     }
-    return where + suffixes[trainer.state]
+    return process + suffixes[trainer.state]

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 
 # How long to wait for a replacement coordinator, for which the cluster may need to find capacity.
-_SUCCESSION_S = 30.0
-_AGAIN_S = 0.5
+_REPLACEMENT_TIMEOUT_S = 30.0
+_POLL_S = 0.5
 
 
 @dataclass
@@ -74,6 +74,7 @@ class Session:
                 with show_progress(f"looking for the job of {redact_url(self.target)}") as step:
                     self._wait_for_new_coordinator(step)
                     address = self.store().admin_address()
+
             if address is not None:
                 from trilith.cluster.admin.client import AdminClient
 
@@ -83,24 +84,25 @@ class Session:
                 self._client = self._stack.enter_context(client)
         return self._client
 
-    def _wait_for_new_coordinator(self, tell: Callable[[str], None]) -> None:
+    def _wait_for_new_coordinator(self, on_progress: Callable[[str], None]) -> None:
         """Wait for a limited time while the cluster replaces the job's coordinator."""
         clock = SystemClock()
-        longest_s = min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
-        until_s = clock.monotonic_s() + longest_s
-        while (
-            change := self.store().restart_message()
-        ) is not None and clock.monotonic_s() < until_s:
-            tell(change)
-            threading.Event().wait(_AGAIN_S)
+        longest_s = min(self.timeout_s or _REPLACEMENT_TIMEOUT_S, _REPLACEMENT_TIMEOUT_S)
+        deadline_s = clock.monotonic_s() + longest_s
+        while True:
+            message = self.store().restart_message()
+            if message is None or clock.monotonic_s() >= deadline_s:
+                return
+            on_progress(message)
+            threading.Event().wait(_POLL_S)
 
     def job_client(self) -> AdminClient:
         """Return a client for the running job. Raises NoRunningJobError."""
         client = self.running_job_client()
         if client is None:
             with show_progress(f"looking for the last job of {redact_url(self.target)}"):
-                why = self.store().unreachable_reason()
-            raise NoRunningJobError(why)
+                reason = self.store().unreachable_reason()
+            raise NoRunningJobError(reason)
         return client
 
     def store(self) -> OfflineStore:
@@ -118,13 +120,13 @@ class Session:
         if self.as_json:
             typer.echo(json.dumps(_to_json_value(response), allow_nan=False))
             return
-        picture = render()
-        if isinstance(picture, str):
-            typer.echo(picture)
+        rendered = render()
+        if isinstance(rendered, str):
+            typer.echo(rendered)
             return
         from trilith.cli.terminal.console import make_console
 
-        make_console().print(picture)
+        make_console().print(rendered)
 
     def notify(self, message: str) -> None:
         typer.echo(message, err=True)
@@ -135,13 +137,15 @@ class Session:
         status = self.job_client().status()
         if status.store is None:
             raise NoStoreError("this command")
+
         url = status.store.url
         if HIDDEN in url:
             raise SpecError(
                 f"the URL of the job's store contains credentials, which the job hides ({url}); give "
                 "--target the full URL of the store"
             )
-        if "://" not in url and status.host != socket.gethostname() and not Path(url).exists():
+        is_remote_folder = "://" not in url and status.host != socket.gethostname()
+        if is_remote_folder and not Path(url).exists():
             raise SpecError(
                 f"store {url} is a local folder on {status.host}, where the job runs; run ps-admin there"
             )

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
 from pathlib import Path  # noqa: TC003  # typer reads it
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -23,6 +23,8 @@ from trilith.cluster.admin import operation_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from rich.console import RenderableType
 
     from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion, VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport
@@ -100,8 +102,8 @@ def list_(session: Session) -> None:
     """
     job = session.running_job_client()
     with show_progress("listing"):
-        found = job.checkpoints() if job is not None else session.store().checkpoints()
-    session.show({"checkpoints": found}, lambda: _render_checkpoints(found))
+        checkpoints = job.checkpoints() if job is not None else session.store().checkpoints()
+    session.show({"checkpoints": checkpoints}, lambda: _render_checkpoints(checkpoints))
 
 
 @snapshot_app.command("verify")
@@ -130,7 +132,7 @@ def verify(
     with show_progress("verifying") as step:
         report = session.store().verify(which, on_progress=step)
     session.show(report, lambda: _format_verify_result(report))
-    if report.damaged or not all(found.restorable for found in report.checkpoints):
+    if report.damaged or not all(checkpoint.restorable for checkpoint in report.checkpoints):
         raise DamageFoundError("the store has damaged files")
 
 
@@ -183,16 +185,18 @@ def prune(
                 "a running job uses the retention limits in its job file (store.keep); omit "
                 "--keep-checkpoints, --keep-age and --keep-bytes, or stop the job first"
             )
+
         if job is not None and not is_dry_run:
-            done = run_operation(
+            report = run_operation(
                 job, operation_names.PRUNE, "deleting", partial(job.prune, dry_run=False)
             )
-            if not done.checkpoints:
+            if not report.checkpoints:
                 session.notify(
                     "all checkpoints are within store.keep; to free more space, stop the job and run "
                     "ps-admin prune --keep-checkpoints N"
                 )
-            return done
+            return report
+
         with show_progress("looking for what to delete" if is_dry_run else "deleting"):
             if job is None:
                 return session.store().prune(*limits, dry_run=is_dry_run)
@@ -244,10 +248,10 @@ def export(
         )
     with show_progress("copying") as step:
         store = session.store()
-        take = (
-            store.export if kind is ExportFormat.STORE else partial(store.export_parquet, job=job)
-        )
-        report = take(which, destination, on_progress=step)
+        if kind is ExportFormat.STORE:
+            report = store.export(which, destination, on_progress=step)
+        else:  # with a job file, the Parquet export also gets the ONNX model
+            report = store.export_parquet(which, destination, job=job, on_progress=step)
     session.show(report, lambda: _format_export_result(report, kind))
 
 
@@ -282,7 +286,7 @@ def _format_snapshot(snapshot: str, checkpoint: Checkpoint) -> str:
     return f"snapshot {snapshot}: epoch {checkpoint.epoch}, {rows} on {shards}"
 
 
-def _render_checkpoints(checkpoints: Sequence[Checkpoint]) -> Any:
+def _render_checkpoints(checkpoints: Sequence[Checkpoint]) -> RenderableType:
     from trilith.cli.admin import screen
 
     if not checkpoints:
@@ -309,40 +313,42 @@ def _render_checkpoints(checkpoints: Sequence[Checkpoint]) -> Any:
 
 def _format_verify_result(report: VerifyReport) -> str:
     checkpoints = report.checkpoints
-    restorable = sum(found.restorable for found in checkpoints)
+    restorable = sum(checkpoint.restorable for checkpoint in checkpoints)
     summary = (
         f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)} read; {restorable:,} "
         f"of {len(checkpoints):,} checkpoints can be restored"
     )
     if report.newest_restorable_epoch is not None and restorable < len(checkpoints):
         summary += f", the newest of them epoch {report.newest_restorable_epoch}"
+
     faults = formatting.limit_reasons(f"{file.name}: {file.fault}" for file in report.damaged)
     lines = [summary, *(f"  {fault}" for fault in faults)]
     if len(report.damaged) > formatting.REASONS_SHOWN:
         lines[-1] += "; --json lists them all"
+
     if report.unneeded:
-        n = len(report.unneeded)
+        count = len(report.unneeded)
         lines.append(
-            f"{formatting.format_count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
-            f"ps-admin prune deletes {'it' if n == 1 else 'them'}"
+            f"{formatting.format_count(count, 'file')} {'is' if count == 1 else 'are'} needed by no checkpoint; "
+            f"ps-admin prune deletes {'it' if count == 1 else 'them'}"
         )
     if report.foreign:
-        n = len(report.foreign)
+        count = len(report.foreign)
         lines.append(
-            f"{formatting.format_count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
-            f"{report.foreign[0]}{' and others' if n > 1 else ''}"
+            f"{formatting.format_count(count, 'file')} {'does' if count == 1 else 'do'} not belong to the store: "
+            f"{report.foreign[0]}{' and others' if count > 1 else ''}"
         )
     return "\n".join(lines)
 
 
 def _format_prune_result(report: PruneReport) -> str:
-    would = "would delete" if report.dry_run else "deleted"
+    verb = "would delete" if report.dry_run else "deleted"
     epochs = report.checkpoints
-    which = f" (epochs {epochs[0]} to {epochs[-1]})" if epochs else ""
+    epoch_range = f" (epochs {epochs[0]} to {epochs[-1]})" if epochs else ""
     if len(epochs) == 1:
-        which = f" (epoch {epochs[0]})"
+        epoch_range = f" (epoch {epochs[0]})"
     text = (
-        f"{would} {formatting.format_count(len(epochs), 'checkpoint')}{which} and "
+        f"{verb} {formatting.format_count(len(epochs), 'checkpoint')}{epoch_range} and "
         f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)}"
     )
     if report.doubtful:
@@ -354,9 +360,9 @@ def _format_prune_result(report: PruneReport) -> str:
 
 
 def _format_delete_result(report: SnapshotDeletion) -> str:
-    would = "would delete" if report.dry_run else "deleted"
-    kept = "which is damaged" if report.epoch is None else f"of epoch {report.epoch}"
-    return f"{would} snapshot {report.snapshot}, {kept}"
+    verb = "would delete" if report.dry_run else "deleted"
+    description = "which is damaged" if report.epoch is None else f"of epoch {report.epoch}"
+    return f"{verb} snapshot {report.snapshot}, {description}"
 
 
 def _format_export_result(report: ExportReport, kind: ExportFormat) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,6 +13,8 @@ from trilith.cli.admin.session import Session  # noqa: TC001  # session_command 
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from rich.console import RenderableType
 
     from trilith.ps.status import TableStatus
 
@@ -31,14 +33,14 @@ def status(session: Session) -> None:
     """
     job = session.job_client()
     with show_progress("fetching the status"):
-        found = job.status()
+        job_status = job.status()
 
-    def render() -> Any:
+    def render() -> RenderableType:
         from trilith.cli.admin.status_screen import status_panel
 
-        return status_panel(found)
+        return status_panel(job_status)
 
-    session.show(found, render)
+    session.show(job_status, render)
 
 
 @session_command
@@ -61,11 +63,11 @@ def top(
 
     job = session.job_client()
     with show_progress("fetching the status"):
-        found = job.status()
+        job_status = job.status()
     if once or session.as_json or not sys.stdout.isatty():
-        session.show(found, lambda: status_panel(found))
+        session.show(job_status, lambda: status_panel(job_status))
         return
-    watch_status(job, found, interval)
+    watch_status(job, job_status, interval)
 
 
 @session_command
@@ -79,11 +81,11 @@ def tables(session: Session) -> None:
     """
     job = session.job_client()
     with show_progress("fetching the tables"):
-        found = job.tables()
-    session.show({"tables": found}, lambda: _render_tables(found))
+        table_statuses = job.tables()
+    session.show({"tables": table_statuses}, lambda: _render_tables(table_statuses))
 
 
-def _render_tables(tables: Sequence[TableStatus]) -> Any:
+def _render_tables(tables: Sequence[TableStatus]) -> RenderableType:
     from rich.console import Group
     from rich.padding import Padding
     from rich.text import Text
@@ -91,7 +93,7 @@ def _render_tables(tables: Sequence[TableStatus]) -> Any:
     from trilith.base import formatting
     from trilith.cli.admin import screen
 
-    parts: list[Any] = []
+    parts: list[RenderableType] = []
     for table in tables:
         capacity = "" if table.capacity_rows is None else f" of at most {table.capacity_rows:,}"
         heading = Text(table.name, "bold").append(
@@ -106,7 +108,9 @@ def _render_tables(tables: Sequence[TableStatus]) -> Any:
             f"{table.rows_expired:,} expired, {table.rows_evicted:,} evicted, "
             f"{table.occurrences_refused:,} occurrences not admitted"
         )
+
         slots = screen.make_table("slot", "settings", text=("settings",))
+        # A slot is described as "FEATURE: SETTINGS". Only a few slots with equal settings are listed.
         for (slot, settings), omitted in formatting.limit_similar(
             sorted(table.slots.items()), lambda entry: entry[1].rpartition(": ")[2]
         ):

@@ -71,14 +71,17 @@ def status_panel(status: JobStatus) -> RenderableType:
     parts: list[RenderableType] = [render_verdict(status), Text(), _render_title(status)]
     parts += [*render_reward_lines(status.metrics), _render_metrics(status)]
     if status.active_workers > 1 or status.idle_workers_reason:
-        reason = status.idle_workers_reason and f" ({status.idle_workers_reason})"
+        reason = f" ({status.idle_workers_reason})" if status.idle_workers_reason else ""
         parts.append(
             Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
         )
+
     if sources := candidate_source_rows(status.metrics):
-        parts.append(table := screen.make_table(*SOURCE_HEADINGS, text=("source",)))
+        table = screen.make_table(*SOURCE_HEADINGS, text=("source",))
         for row in sources:
             table.add_row(*row)
+        parts.append(table)
+
     if status.shards:
         parts.append(_shards_table(status.shards))
     if status.replicas:
@@ -86,6 +89,7 @@ def status_panel(status: JobStatus) -> RenderableType:
         parts += _serving_notes(status.replicas)
     if len(status.models) > 1:
         parts.append(_models_table(status.models))
+
     parts += _render_notes(status)
     return Group(*parts)
 
@@ -102,6 +106,7 @@ def render_store_line(store: StoreStatus | None, now_us: int) -> Text:
         note.append(
             f", newest checkpoint epoch {store.committed_epoch:,}, {formatting.format_elapsed(age_s)} ago"
         )
+
     checkpoints = formatting.format_count(store.checkpoints, "checkpoint")
     note.append(f", {checkpoints} in {formatting.format_bytes(store.stored_bytes)}")
     if store.compacting:
@@ -113,25 +118,27 @@ def render_store_line(store: StoreStatus | None, now_us: int) -> Text:
 
 def _render_frame(status: JobStatus, error: str | None) -> RenderableType:
     """Render one frame of `top`. `error` explains why the status is out of date."""
-    foot = Text(_KEYS, "dim")
+    footer = Text(_KEYS, "dim")
     if error is not None:
-        foot = Text(f"this is the last status known: {error}", "bold red").append(
+        footer = Text(f"this is the last status known: {error}", "bold red").append(
             f"   {_KEYS}", "dim"
         )
-    return Group(status_panel(status), foot)
+    return Group(status_panel(status), footer)
 
 
 def _render_title(status: JobStatus) -> Text:
     title = Text()
     title.append(status.job, "bold")
     is_held = status.guard is not None and status.guard.state == "holding"
-    good = status.state in ("training", "finished") and not status.paused and not is_held
-    title.append(f"  {status.state}", "bold green" if good else "bold yellow")
+    is_healthy = status.state in ("training", "finished") and not status.paused and not is_held
+    title.append(f"  {status.state}", "bold green" if is_healthy else "bold yellow")
     if status.paused:
-        what = " and ".join(status.paused)
+        activities = " and ".join(status.paused)
         title.append(
-            f" ({what})" if status.state == "paused" else f" ({what} paused)", "bold yellow"
+            f" ({activities})" if status.state == "paused" else f" ({activities} paused)",
+            "bold yellow",
         )
+
     up_s = (status.now_us - status.started_us) / 1e6
     title.append(
         f"  model {status.model}, trilith {status.version}, pid {status.pid} on {status.host}, "
@@ -212,8 +219,10 @@ def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
     """Return a line that says where a single-process job answers requests, or nothing on a cluster."""
     if pids := [str(replica.serving_pid) for replica in replicas if replica.serving_pid]:
         return [Text(f"serving: from child process {', '.join(pids)}")]
-    why = next((replica.why_in_threads for replica in replicas if replica.why_in_threads), None)
-    return [Text(f"serving: from threads of the training process, because {why}")] if why else []
+    reason = next((replica.why_in_threads for replica in replicas if replica.why_in_threads), None)
+    return (
+        [Text(f"serving: from threads of the training process, because {reason}")] if reason else []
+    )
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
@@ -240,6 +249,7 @@ def _render_notes(status: JobStatus) -> list[RenderableType]:
             _render_guard_status(status.guard, status.now_us, is_own_live=is_own_model_live(status))
         )
     notes.append(render_store_line(status.store, status.now_us))
+
     if status.skips:
         partitions = {name for shard in status.shards for name in shard.positions}
         notes.append(
@@ -265,10 +275,11 @@ def _operation_note(operation: Operation, now_us: int) -> Text:
 def _render_guard_status(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
     note = Text("guard: ")
     if guard.state != "holding":
-        what = (
+        summary = (
             "still collecting a baseline" if guard.state == "learning" else "the data looks normal"
         )
-        return note.append(what, "green" if guard.state == "watching" else "")
+        return note.append(summary, "green" if guard.state == "watching" else "")
+
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
     note.append(f"publishing is held, for {formatting.format_elapsed(since_s)}", "bold yellow")
     if guard.epoch and is_own_live:
@@ -293,9 +304,9 @@ def _listen_for_quit_key() -> Iterator[Callable[[float], bool | None]]:
         keys = os.read(sys.stdin.fileno(), 64)
         return not keys or b"q" in keys.lower()
 
-    before = termios.tcgetattr(sys.stdin)
+    original_mode = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
         yield is_pressed
     finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, original_mode)

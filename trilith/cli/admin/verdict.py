@@ -47,6 +47,7 @@ def render_verdict(status: JobStatus) -> RenderableType:
     """Render the verdict, then each problem with its next step and its effects, worst first."""
     if not status.problems:
         return _render_without_problems(status)
+
     grid = Table.grid(padding=(0, 1))
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
@@ -55,6 +56,7 @@ def render_verdict(status: JobStatus) -> RenderableType:
         if problem.cause:
             grid.add_row(Text("  effect:", "dim"), Text(problem.text, color))
             continue
+
         label = "UNHEALTHY:" if problem.level == "bad" else "WARNING:"
         grid.add_row(Text(label, f"bold {color}"), Text(problem.text, color))
         explanation, step = _explain(problem)
@@ -67,8 +69,10 @@ def render_verdict(status: JobStatus) -> RenderableType:
 def _render_without_problems(status: JobStatus) -> Text:
     if status.state == "stopped":
         return Text(f"STOPPED: {status.job} no longer trains", "bold")
+
     # A job of the first release lists no problems, even if its status shows one.
-    if status.state == "failed" or status.paused or (status.store and status.store.state != "ok"):
+    has_store_problem = status.store is not None and status.store.state != "ok"
+    if status.state == "failed" or status.paused or has_store_problem:
         return Text(f"WARNING: {status.job} needs attention; see its status below", "bold yellow")
     return Text(f"HEALTHY: {status.job} has no problems", "bold green")
 
@@ -77,6 +81,7 @@ def _explain(problem: Problem) -> tuple[str, str]:
     """Return a problem's explanation and its next step. Either may be empty."""
     if step := NEXT_STEPS.get(problem.kind):
         return problem.advice, step
+    # The admin protocol has one string for both parts, in the form "likely cause: CAUSE; REMEDY".
     if problem.advice.startswith("likely cause:"):
         cause, _, remedy = problem.advice.partition("; ")
         return cause, remedy

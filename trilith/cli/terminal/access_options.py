@@ -97,13 +97,13 @@ def with_access_options(service: Service) -> Callable[[Callable[..., None]], Cal
 
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
         @wraps(function)
-        def command(**given: Any) -> None:
-            options: dict[str, Any] = {name: given.pop(name) for name in OPTIONS}
-            function(**given, access=AccessOptions(service, **options))
+        def command(**arguments: Any) -> None:
+            options: dict[str, Any] = {name: arguments.pop(name) for name in OPTIONS}
+            function(**arguments, access=AccessOptions(service, **options))
 
-        own = inspect.signature(function).parameters.values()
+        declared = inspect.signature(function).parameters.values()
         return with_parameters(
-            command, [parameter for parameter in own if parameter.name != "access"], OPTIONS
+            command, [parameter for parameter in declared if parameter.name != "access"], OPTIONS
         )
 
     return decorate
@@ -111,15 +111,15 @@ def with_access_options(service: Service) -> Callable[[Callable[..., None]], Cal
 
 def with_parameters(
     command: Callable[..., None],
-    own: list[inspect.Parameter],
-    more: Mapping[str, Any],
+    declared: list[inspect.Parameter],
+    added: Mapping[str, Any],
     defaults: Mapping[str, Any] | None = None,
 ) -> Callable[..., None]:
-    """Give a typer command the parameters `own` plus the options `more`, which default to `defaults` or None."""
+    """Give a typer command the parameters `declared` plus the options `added`, which default to `defaults` or None."""
     hints = get_type_hints(inspect.unwrap(command), include_extras=True)
     parameters = [
         parameter.replace(annotation=hints[parameter.name], kind=inspect.Parameter.KEYWORD_ONLY)
-        for parameter in own
+        for parameter in declared
     ]
     parameters += [
         inspect.Parameter(
@@ -128,8 +128,9 @@ def with_parameters(
             default=(defaults or {}).get(name),
             annotation=annotation,
         )
-        for name, annotation in more.items()
+        for name, annotation in added.items()
     ]
+
     # typer reads these attributes, and wraps() copied them from the wrapped function.
     command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     vars(command)["__signature__"] = inspect.Signature(parameters)

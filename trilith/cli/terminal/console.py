@@ -14,10 +14,10 @@ _PIPE_COLUMNS = 160
 
 def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
     """Return a console for stdout or stderr. Markup is off, so data such as `[/]` prints as it is."""
-    found = Console(stderr=stderr, quiet=quiet, highlight=False, markup=False, emoji=False)
-    if not found.is_terminal and "COLUMNS" not in os.environ:
-        found.width = _PIPE_COLUMNS
-    return found
+    console = Console(stderr=stderr, quiet=quiet, highlight=False, markup=False, emoji=False)
+    if not console.is_terminal and "COLUMNS" not in os.environ:
+        console.width = _PIPE_COLUMNS
+    return console
 
 
 def line_width(console: Console) -> int:

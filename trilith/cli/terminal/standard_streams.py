@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
     from _typeshed import ReadableBuffer
 
-_ERRORS = "trilith.plain"
+_ERROR_HANDLER = "trilith.plain"
 # ASCII replacements for the characters in Trilith's own texts. Others are printed as escapes.
-_PLAIN = {
+_ASCII_REPLACEMENTS = {
     "–": "-", "—": "-", "·": "-", "…": "...", "×": "x", "→": "->", "≥": ">=", "≤": "<=", "±": "+-",
     "‘": "'", "’": "'", "“": '"', "”": '"', "•": "*", "µ": "u", "\u00a0": " ", "█": "#", "░": ".",
     "━": "-", "─": "-", "│": "|", "╸": "-", "╺": "-",
 }  # fmt: skip
 # These errors mean that the pipe or terminal was closed, which is not a failure.
-_GONE = {errno.EPIPE, errno.EIO}
+_CLOSED_ERRNOS = {errno.EPIPE, errno.EIO}
 _TOKEN = "--token"  # noqa: S105  # the option's name
 
 
@@ -39,17 +39,20 @@ def run_command(app: Callable[[], object]) -> None:
     A failed write to stdout turns exit code 0 into 1, unless the reader closed the stream.
     """
     # Every user of the machine can read the command line, and Ray shows it on its dashboard.
-    if (shown := mask_secrets(sys.argv)) != sys.argv:
+    if (masked := mask_secrets(sys.argv)) != sys.argv:
         from setproctitle import setproctitle
 
-        setproctitle(" ".join(shown))
+        setproctitle(" ".join(masked))
     # gRPC logs every failed handshake, which any client can cause. Trilith reports call errors itself.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
     _open_missing_descriptors()
-    codecs.register_error(_ERRORS, _ascii_fallback)
+    codecs.register_error(_ERROR_HANDLER, _ascii_fallback)
     out = _FailSafeOutput(1)
     err = _FailSafeOutput(2)
-    sys.stdout, sys.stderr = _wrap_text_stream(sys.stdout, out), _wrap_text_stream(sys.stderr, err)
+    sys.stdout = _wrap_text_stream(sys.stdout, out)
+    sys.stderr = _wrap_text_stream(sys.stderr, err)
+
     code: str | int | None = 0
     try:
         app()
@@ -60,23 +63,28 @@ def run_command(app: Callable[[], object]) -> None:
         if out.failure is not None:
             sys.stderr.write(f"cannot write to standard output: {out.failure}\n")
         sys.stderr.flush()
-    sys.exit(code or (1 if out.failure is not None else 0))
+
+    if not code:
+        code = 0 if out.failure is None else 1
+    sys.exit(code)
 
 
 def mask_secrets(arguments: Sequence[str]) -> list[str]:
     """Return the arguments with tokens and URL credentials masked."""
-    shown = []
-    before = ""
+    masked = []
+    previous = ""
     for argument in arguments:
-        name, sign, value = argument.partition("=")
-        if before == _TOKEN or (name == _TOKEN and sign):
-            shown.append(f"{name}={HIDDEN}" if before != _TOKEN else HIDDEN)
-        elif name.startswith("-") and sign:
-            shown.append(f"{name}={redact_url(value)}")
+        name, equals, value = argument.partition("=")
+        if previous == _TOKEN:
+            masked.append(HIDDEN)
+        elif name == _TOKEN and equals:
+            masked.append(f"{name}={HIDDEN}")
+        elif name.startswith("-") and equals:
+            masked.append(f"{name}={redact_url(value)}")
         else:
-            shown.append(redact_url(argument))
-        before = argument
-    return shown
+            masked.append(redact_url(argument))
+        previous = argument
+    return masked
 
 
 class _FailSafeOutput(io.RawIOBase):
@@ -108,7 +116,7 @@ class _FailSafeOutput(io.RawIOBase):
                 select.select([], [self._descriptor], [])
             except OSError as error:
                 self._has_ended = True
-                if error.errno not in _GONE:
+                if error.errno not in _CLOSED_ERRNOS:
                     self.failure = error.strerror
         return size
 
@@ -120,19 +128,20 @@ class _AsciiText(io.TextIOWrapper):
     """
 
     def write(self, text: str, /) -> int:
-        super().write(text.encode("ascii", _ERRORS).decode("ascii"))
+        super().write(text.encode("ascii", _ERROR_HANDLER).decode("ascii"))
         return len(text)
 
 
-def _wrap_text_stream(before: TextIO, output: _FailSafeOutput) -> TextIO:
-    before.flush()
-    is_ascii = codecs.lookup(before.encoding).name == "ascii"
-    text = (_AsciiText if is_ascii else io.TextIOWrapper)(
+def _wrap_text_stream(original: TextIO, output: _FailSafeOutput) -> TextIO:
+    original.flush()
+    is_ascii = codecs.lookup(original.encoding).name == "ascii"
+    wrapper = _AsciiText if is_ascii else io.TextIOWrapper
+    text = wrapper(
         io.BufferedWriter(output),
-        encoding="latin-1" if is_ascii else before.encoding,
-        errors=_ERRORS,
+        encoding="latin-1" if is_ascii else original.encoding,
+        errors=_ERROR_HANDLER,
         # Like Python, buffer by line on a terminal, for stderr, and with PYTHONUNBUFFERED.
-        line_buffering=bool(before.line_buffering or getattr(before, "write_through", False)),
+        line_buffering=bool(original.line_buffering or getattr(original, "write_through", False)),
     )
     return cast("TextIO", text)
 
@@ -141,8 +150,8 @@ def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:
     """Replace characters that the terminal cannot encode with ASCII. This is a codecs error handler."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    found = error.object[error.start : error.end]
-    plain = "".join(_PLAIN.get(sign, sign) for sign in found)
+    unencodable = error.object[error.start : error.end]
+    plain = "".join(_ASCII_REPLACEMENTS.get(character, character) for character in unencodable)
     return plain.encode("ascii", "backslashreplace").decode("ascii"), error.end
 
 
