@@ -17,13 +17,13 @@ def exact_auc(scores: F32 | F64, labels: Bool, weights: I64 | None = None) -> fl
     less than 2^53.
     """
     values, codes = np.unique(scores, return_inverse=True)
-    negatives, positives = (
-        np.bincount(
-            codes[chosen], None if weights is None else weights[chosen], minlength=len(values)
-        ).astype(np.int64)
-        for chosen in (~labels, labels)
-    )
-    return binned_auc(negatives, positives)[0]
+
+    def total_by_score(is_of_class: Bool) -> I64:
+        class_weights = None if weights is None else weights[is_of_class]
+        return np.bincount(codes[is_of_class], class_weights, len(values)).astype(np.int64)
+
+    auc, _ = binned_auc(total_by_score(~labels), total_by_score(labels))
+    return auc
 
 
 def binned_auc(negatives: I64, positives: I64) -> tuple[float | None, float | None]:
@@ -36,6 +36,7 @@ def binned_auc(negatives: I64, positives: I64) -> tuple[float | None, float | No
     n_negatives = int(negatives.sum())
     if n_positives == 0 or n_negatives == 0:
         return None, None
+
     # Products of counts exceed int64 in long streams; float64 keeps 15 digits.
     below = np.cumsum(negatives) - negatives
     won = float(np.dot(positives.astype(np.float64), below.astype(np.float64)))

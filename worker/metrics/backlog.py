@@ -35,7 +35,7 @@ class Backlog:
 
     def record_batch(self, event_ts_us: int, now_s: float) -> None:
         """Record the newest event time of a batch that is trained on at the monotonic time `now_s`."""
-        self._newest_us = newest_us = max(self._newest_us, event_ts_us)
-        lag_s = now_s - newest_us / 1e6
-        self._least_lag_s = least_s = min(self._least_lag_s, lag_s)
-        self.seconds = lag_s - least_s if self.is_live else 0.0
+        self._newest_us = max(self._newest_us, event_ts_us)
+        lag_s = now_s - self._newest_us / 1e6
+        self._least_lag_s = min(self._least_lag_s, lag_s)
+        self.seconds = lag_s - self._least_lag_s if self.is_live else 0.0

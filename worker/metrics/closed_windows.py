@@ -21,10 +21,12 @@ if TYPE_CHECKING:
 
     Columns = dict[str, npt.NDArray[Any]]
 
+# These columns are floats, with NaN for an unknown value. The other columns of binary labels are integers.
 _MAYBE_UNKNOWN = ("auc", "auc_error")
-# These are saved only in the wide format, and otherwise follow from the counts.
+# Windows are saved in a narrow format, unless they are weighted or a sum exceeds an int64. The narrow format leaves out
+# each of these weights, because it follows from the corresponding count.
 _COUNT_OF = {"weight": "examples", "positive_weight": "positives"}
-# The wide format saves these as float64, because they may exceed an int64.
+# The other, wide format saves these columns as float64.
 _WIDE = ("losses", "predictions", *_COUNT_OF)
 _INT64_END = 1 << 63
 # Below this weight, a product of two sums of unweighted examples is exact in a float64.
@@ -35,8 +37,9 @@ _EXACT_WEIGHT = WEIGHT_ONE << 26
 class ClosedWindows:
     """The metric sums of finished time windows, as immutable arrays with one entry per window.
 
-    `numbers` is int64[n], ascending, and `columns` has n values per field. An unknown AUC is NaN. Integers
-    that exceed an int64 are Python objects.
+    of_numbers: Whether the labels are numeric. The fields are then those of SettledNumbers, and not of SettledSums.
+    numbers: The window numbers (event time // window length), as ascending int64[n].
+    columns: The n values of each field. An unknown AUC is NaN. Integers that exceed an int64 are Python objects.
     """
 
     of_numbers: bool
@@ -63,14 +66,15 @@ class ClosedWindows:
         return len(self.numbers)
 
     def __contains__(self, number: int) -> bool:
-        at = int(self.numbers.searchsorted(number))
-        return at < len(self) and self.numbers[at] == number
+        index = int(self.numbers.searchsorted(number))
+        return index < len(self) and self.numbers[index] == number
 
     def sums(self, first: int = 0) -> dict[int, Any]:
         """Return the sums by window number, starting at index `first`."""
         columns = {name: values[first:].tolist() for name, values in self.columns.items()}
-        for name in () if self.of_numbers else _MAYBE_UNKNOWN:
-            columns[name] = [None if math.isnan(value) else value for value in columns[name]]
+        if not self.of_numbers:
+            for name in _MAYBE_UNKNOWN:
+                columns[name] = [None if math.isnan(value) else value for value in columns[name]]
         kind = SettledNumbers if self.of_numbers else SettledSums
         return dict(zip(self.numbers[first:].tolist(), map(kind, *columns.values()), strict=True))
 
@@ -84,22 +88,23 @@ class ClosedWindows:
         """Return the union of both sets of windows, adding the sums of windows that occur in both."""
         if not len(self) or not len(other):
             return self if len(self) else other
+
         if other.numbers[0] > self.numbers[-1]:
             numbers = np.concatenate([self.numbers, other.numbers])
             columns = {n: np.concatenate([v, other.columns[n]]) for n, v in self.columns.items()}
             return ClosedWindows(self.of_numbers, numbers, columns)
+
         numbers = sorted_union(self.numbers, other.numbers)
-        own = self._reindex_columns(numbers)
-        others = other._reindex_columns(numbers)
+        left = self._reindex_columns(numbers)
+        right = other._reindex_columns(numbers)
         if self.of_numbers:
-            return ClosedWindows(
-                of_numbers=True,
-                numbers=numbers,
-                columns={name: own[name] + others[name] for name in own},
-            )
-        return ClosedWindows(of_numbers=False, numbers=numbers, columns=_add_columns(own, others))
+            columns = {name: left[name] + right[name] for name in left}
+        else:
+            columns = _add_columns(left, right)
+        return ClosedWindows(self.of_numbers, numbers, columns)
 
     def _reindex_columns(self, numbers: I64) -> Columns:
+        """Return the columns for `numbers`, a superset of this object's windows. The added windows are empty."""
         if len(numbers) == len(self):
             return self.columns
         places = numbers.searchsorted(self.numbers)
@@ -115,11 +120,9 @@ class ClosedWindows:
         columns = self.columns
         if self.of_numbers:
             return {**state, "sums": np.stack([*columns.values()], 1).astype("<f8").tobytes()}
-        is_wide = _is_weighted(columns) or any(
-            columns[name].max(initial=0) >= _INT64_END
-            for name in _WIDE
-            if columns[name].dtype == object
-        )
+
+        is_wide = _is_weighted(columns) or _exceeds_int64(columns)
+
         for name, values in columns.items():
             if is_wide or name not in _COUNT_OF:
                 is_float = name in _MAYBE_UNKNOWN or (is_wide and name in _WIDE)
@@ -132,19 +135,14 @@ class ClosedWindows:
         numbers = np.frombuffer(state["closed"], "<i8")
         if not len(numbers):
             return cls.empty(of_numbers=of_numbers)
-        columns: Columns = {}
+
+        columns: Columns
         if of_numbers:
             sums = np.frombuffer(state["sums"], "<f8").reshape(-1, len(SettledNumbers._fields))
             columns = dict(zip(SettledNumbers._fields, sums.T, strict=True))
-        for name in () if of_numbers else SettledSums._fields:
-            if name in _MAYBE_UNKNOWN:
-                columns[name] = np.frombuffer(state[name], "<f8")
-            elif "weight" in state and name in _WIDE:
-                columns[name] = _floats_to_integers(np.frombuffer(state[name], "<f8"))
-            elif name in _COUNT_OF:
-                columns[name] = columns[_COUNT_OF[name]] * WEIGHT_ONE
-            else:
-                columns[name] = np.frombuffer(state[name], "<i8")
+        else:
+            columns = _load_classification_columns(state)
+
         if any(len(values) != len(numbers) for values in columns.values()):
             raise ValueError(
                 "the saved metrics are corrupt: their per-window arrays differ in length"
@@ -153,12 +151,32 @@ class ClosedWindows:
         return cls(of_numbers, numbers, columns)
 
 
+def _load_classification_columns(state: Mapping[str, Any]) -> Columns:
+    is_wide = "weight" in state
+    columns: Columns = {}
+    for name in SettledSums._fields:
+        if name in _MAYBE_UNKNOWN:
+            columns[name] = np.frombuffer(state[name], "<f8")
+        elif is_wide and name in _WIDE:
+            columns[name] = _floats_to_integers(np.frombuffer(state[name], "<f8"))
+        elif name in _COUNT_OF:
+            columns[name] = columns[_COUNT_OF[name]] * WEIGHT_ONE
+        else:
+            columns[name] = np.frombuffer(state[name], "<i8")
+    return columns
+
+
+def _exceeds_int64(columns: Columns) -> bool:
+    unbounded = [columns[name] for name in _WIDE if columns[name].dtype == object]
+    return any(values.max(initial=0) >= _INT64_END for values in unbounded)
+
+
 def sorted_union(numbers: I64, others: I64) -> I64:
     if np.array_equal(numbers, others):
         return numbers
     both = np.sort(np.concatenate([numbers, others]), kind="stable")
-    found: I64 = both[np.append(True, both[1:] != both[:-1])]
-    return found
+    distinct: I64 = both[np.append(True, both[1:] != both[:-1])]
+    return distinct
 
 
 def check_ascending(numbers: I64) -> None:
@@ -167,31 +185,38 @@ def check_ascending(numbers: I64) -> None:
         raise ValueError("the saved metrics are corrupt: the windows are out of order")
 
 
-def _add_columns(own: Columns, other: Columns) -> Columns:
-    is_own = other["examples"] == 0
-    is_other = own["examples"] == 0
-    unknown: dict[str, Any] = {"auc": _mean_auc(own, other), "auc_error": np.nan}
-    return {
-        name: np.where(is_own, values, np.where(is_other, other[name], unknown[name]))
-        if name in unknown
-        else exact_sum(values, other[name])
-        for name, values in own.items()
-    }
+def _add_columns(left: Columns, right: Columns) -> Columns:
+    """Add the sums of the same windows. A window keeps its AUC only if one side has all its examples."""
+    is_only_left = right["examples"] == 0
+    is_only_right = left["examples"] == 0
+    estimates: dict[str, F64 | float] = {"auc": _mean_auc(left, right), "auc_error": np.nan}
+
+    merged: Columns = {}
+    for name in left:
+        if name in estimates:
+            unless_only_left = np.where(is_only_right, right[name], estimates[name])
+            merged[name] = np.where(is_only_left, left[name], unless_only_left)
+        else:
+            merged[name] = exact_sum(left[name], right[name])
+    return merged
 
 
-def _mean_auc(own: Columns, other: Columns) -> F64:
+def _mean_auc(left: Columns, right: Columns) -> F64:
+    """Return each window's mean AUC, weighted by the positive-negative pairs of each side, or NaN without pairs."""
     is_exact = all(
         windows["weight"].max() < _EXACT_WEIGHT and not _is_weighted(windows)
-        for windows in (own, other)
+        for windows in (left, right)
     )
+
     total: Any = 0.0
     all_pairs: Any = 0
-    for windows in (own, other):
+    for windows in (left, right):
         is_known = ~np.isnan(windows["auc"])
         positive = np.where(is_known, windows["positive_weight"], 0)
         pairs = positive.astype(np.float64 if is_exact else object) * (windows["weight"] - positive)
         total = total + np.where(is_known, windows["auc"], 0.0) * pairs.astype(np.float64)
         all_pairs = all_pairs + pairs
+
     divisor = all_pairs.astype(np.float64)
     mean: F64 = np.divide(total, divisor, out=np.full(len(total), np.nan), where=divisor != 0)
     return mean
@@ -204,7 +229,8 @@ def _is_weighted(columns: Columns) -> bool:
 def exact_sum(values: npt.NDArray[Any], others: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """Add non-negative integers, switching to Python integers if a sum exceeds an int64."""
     total: npt.NDArray[Any] = values + others
-    return values.astype(object) + others if total.min(initial=0) < 0 else total
+    has_overflowed = total.min(initial=0) < 0
+    return values.astype(object) + others if has_overflowed else total
 
 
 def _to_integer_array(values: Sequence[int]) -> npt.NDArray[Any]:

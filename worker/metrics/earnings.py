@@ -34,13 +34,17 @@ if TYPE_CHECKING:
 # Columns that serving.server.impressions logs. `greedy` is set only if the server chose a slate for the request.
 _LOGGED = ("position", "propensity", "greedy", "served_randomly")
 # The "recent" metrics cover at least this many requests and this many seconds.
-_RECENT_REQUESTS, _RECENT_S = 1_000, 10
+_RECENT_REQUESTS = 1_000
+_RECENT_S = 10
 # The whole time range is divided into at least _LEAST_PERIODS periods. Each keeps counts for up to _MOST_ITEMS items.
-_LEAST_PERIODS, _MOST_ITEMS = 24, 128
+_LEAST_PERIODS = 24
+_MOST_ITEMS = 128
 # A request's impressions may be split across two update() calls or a restart. To count each request once, the latest
 # _REMEMBERED request IDs stay in memory, and the latest _SAVED go into checkpoints.
-_REMEMBERED, _SAVED = 4_096, 32
-_LABEL_SHAPE = (2, traffic.EXPLORED, GROUPS)
+_REMEMBERED = 4_096
+_SAVED = 32
+# The shape of a value of Traffic.labels: requests and label sums, by arm and group.
+_LABEL_SHAPE = (2, traffic.ARMS, GROUPS)
 
 
 def loop_traffic_columns(spec: LoopSpec | None) -> tuple[str, ...]:
@@ -75,23 +79,28 @@ class Earnings:
     def update(self, batches: Sequence[pa.RecordBatch]) -> None:
         """Count records of the examples stream, including any that are not trained on."""
         records = concat_batches(batches)
-        if (is_repeated := np.isin(tally_kinds(records), (Kind.VIEW, Kind.ACTION))).any():
+        # The joiner sends each view and action again as part of an example.
+        is_repeated = np.isin(tally_kinds(records), (Kind.VIEW, Kind.ACTION))
+        if is_repeated.any():
             records = filter_rows(records, ~is_repeated)
+
         hashes, has_request = hash_column(records, REQUEST)
         shown_us, is_timed = event_times(records, AFTER_ALL - 1)
-        if not (is_usable := has_request & is_timed).any():
+        is_usable = has_request & is_timed
+        if not is_usable.any():
             return
         if not is_usable.all():
             records = filter_rows(records, is_usable)
+
         # Combine both halves of the hash. Either half may have been used to assign requests to partitions, and would
         # then not be uniform within this worker's records.
         keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]
         shown_s = shown_us[is_usable] // 1_000_000
-        seconds, period = dictionary_encode(arrow_array(shown_s))
-        starts, merged = np.unique(
-            self._period_starts(seconds.to_numpy().tolist()), return_inverse=True
-        )
-        counted = self._count_traffic(records, keys, merged[period], shown_s)
+
+        seconds, second_of_record = dictionary_encode(arrow_array(shown_s))
+        start_of_second = self._period_starts(seconds.to_numpy().tolist())
+        starts, period_of_second = np.unique(start_of_second, return_inverse=True)
+        counted = self._count_traffic(records, keys, period_of_second[second_of_record], shown_s)
         self._add_periods(zip(starts.tolist(), counted, strict=True))
 
     def _count_traffic(
@@ -105,23 +114,29 @@ class Earnings:
         has_clicks = is_impression | (is_correction & self.spec.adds_late)
         clicks = np.where(np.isfinite(clicks) & has_clicks, clicks, 0)
         self.reach.update(records, is_impression, clicks, self.spec)
+
+        # A request is counted at its first impression. `randomly` is 0 (POLICY), 1 (RANDOM) or missing.
         is_first = self._first_impression_mask(keys, position, is_impression)
         is_ranked = is_first & (randomly != 1)
         arm = np.where((randomly == 0) | (randomly == 1), randomly, traffic.UNASSIGNED).astype(int)
         group = (keys % np.uint64(GROUPS)).astype(int)
         depth = np.searchsorted(traffic.DEPTHS, position, side="right")
-        is_listed = np.isnan(greedy) & (position >= 0)
+        is_without_slate = np.isnan(greedy) & (position >= 0)
+
         sums = np.zeros((period.max() + 1, *SHAPE))
-        for (part, kind, column), weights in (
-            ((0, traffic.POLICY, arm * GROUPS + group), is_first),
-            ((1, traffic.POLICY, arm * GROUPS + group), clicks),
-            ((0, traffic.EXPLORED, group), is_ranked & (propensity < 1)),
-            ((0, traffic.POSITIONS, depth), is_listed & is_impression),
-            ((1, traffic.POSITIONS, depth), is_listed & (clicks != 0)),
-        ):
-            rows = np.flatnonzero(weights)
-            cells = period[rows] * sums[0].size + (part * SHAPE[1] + kind) * GROUPS + column[rows]
-            sums += np.bincount(cells, weights[rows], sums.size).reshape(sums.shape)
+
+        def add(part: int, row: int | I64, column: I64, amounts: F64 | Bool) -> None:
+            """Add each record's amount to sums[period, part, row, column]."""
+            cells = period * sums[0].size + (part * SHAPE[1] + row) * GROUPS + column
+            counted = np.flatnonzero(amounts)
+            sums[:] += np.bincount(cells[counted], amounts[counted], sums.size).reshape(sums.shape)
+
+        add(traffic.COUNTS, arm, group, is_first)
+        add(traffic.CLICKS, arm, group, clicks)
+        add(traffic.COUNTS, traffic.EXPLORED, group, is_ranked & (propensity < 1))
+        add(traffic.COUNTS, traffic.POSITIONS, depth, is_without_slate & is_impression)
+        add(traffic.CLICKS, traffic.POSITIONS, depth, is_without_slate & (clicks != 0))
+
         labels: list[dict[str, F64]] = [{} for _ in sums]
         if self.spec.labels or AB_ARM in records.schema.names:
             realized = realized_labels(
@@ -134,17 +149,19 @@ class Earnings:
                     np.add.at(counts[:, part], (period, arm, group), numbers)
                 for by_name, pair in zip(labels, counts, strict=True):
                     by_name[label.name] = pair
+
+        periods = [Traffic(totals, labels=labels[index]) for index, totals in enumerate(sums)]
         if not self.spec.names_items or ITEM not in records.schema.names:
-            return [Traffic(totals, labels=labels[at]) for at, totals in enumerate(sums)]
+            return periods
+
         items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
-        items = items[is_ranked]
-        period = period[is_ranked]
-        firsts = [items[period == number] for number in range(len(sums))]
+        top_items = items[is_ranked]
+        top_periods = period[is_ranked]
         return [
-            combine_traffic([Traffic(totals, own, np.ones(len(own)), by_name)], _MOST_ITEMS)
-            for totals, own, by_name in zip(sums, firsts, labels, strict=True)
+            _with_top_items(counted, top_items[top_periods == index])
+            for index, counted in enumerate(periods)
         ]
 
     def _first_impression_mask(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
@@ -153,9 +170,11 @@ class Earnings:
         # To make the sort cheaper, drop each row whose previous row has the same request and a lower position.
         is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
         rows = np.append(rows[:1], rows[1:][~is_lower])
+
         rows = rows[np.argsort(position[rows], kind="stable")]
         rows = np.sort(rows[np.unique(keys[rows], return_index=True)[1]])
         rows = rows[~np.isin(keys[rows], self._seen_keys, assume_unique=True)]
+
         self._seen_keys = np.append(self._seen_keys, keys[rows])[-_REMEMBERED:]
         self._saved_keys = self._seen_keys[-_SAVED:]
         return np.bincount(rows, minlength=len(keys)) > 0
@@ -168,22 +187,26 @@ class Earnings:
         known = [*seconds, *self._periods]
         latest = max(known, default=0)
         longest = (latest - min(known, default=0)) // _LEAST_PERIODS
+
         starts = times = np.array(seconds, np.int64)
         for bits in range(1, longest.bit_length()):
             aligned = times >> bits << bits
-            starts = np.where(aligned + (3 << bits) <= latest, aligned, starts)
+            length_s = 1 << bits
+            is_old_enough = aligned + 3 * length_s <= latest  # it ended two lengths ago
+            starts = np.where(is_old_enough, aligned, starts)
         return list(starts.tolist())
 
     def _add_periods(self, periods: Iterable[tuple[int, Traffic]]) -> None:
-        every = [*self._periods.items(), *periods]
+        """Add traffic by its start time, and merge the periods that have become old enough."""
+        all_periods = [*self._periods.items(), *periods]
+        new_starts = self._period_starts([start for start, _ in all_periods])
         parts = defaultdict(list)
-        for start, (_, period) in zip(
-            self._period_starts([at for at, _ in every]), every, strict=True
-        ):
+        for start, (_, period) in zip(new_starts, all_periods, strict=True):
             parts[start].append(period)
+
         self._periods = {
-            start: some[0] if len(some) == 1 else combine_traffic(some, _MOST_ITEMS)
-            for start, some in sorted(parts.items())
+            start: merging[0] if len(merging) == 1 else combine_traffic(merging, _MOST_ITEMS)
+            for start, merging in sorted(parts.items())
         }
         self.arms.settle(max(self._periods, default=0))
 
@@ -208,14 +231,14 @@ class Earnings:
         """
         periods = self.periods(pending_s)
         requests = 0
-        found = []
+        latest = []
         for start, period in reversed(periods):
             if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
                 break
-            found.append(period)
-            requests = requests + period.requests
-            clicks = clicks - period.clicks
-        return combine_traffic(found)
+            latest.append(period)
+            requests += period.requests
+            clicks -= period.clicks
+        return combine_traffic(latest)
 
     def lift(self, *, is_recent: bool) -> Lift | None:
         """Return the model's relative gain per request over random slates, or None if there is too little data.
@@ -235,25 +258,27 @@ class Earnings:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
         total = self.total()
         items = float(round(self.catalog.estimate()))
-        found: dict[str, float | None] = {}
+        has_random_traffic = total.ranked_requests < total.requests
+
+        metrics: dict[str, float | None] = {}
         for prefix, clicked, shown in (
             ("loop", self.total(self.spec.pending_s), total),
             ("loop_recent", self.recent(self.spec.pending_s), self.recent()),
         ):
-            found[f"{prefix}_clicks_per_request"] = clicked.clicks_per_request
-            found[f"{prefix}_top_item_share"] = shown.top_item_share
-            found[f"{prefix}_effective_items"] = shown.effective_items and min(
-                shown.effective_items, items
-            )
-            if total.ranked_requests < total.requests:
-                names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
-                found.update(
-                    zip(names, self.lift(is_recent=prefix != "loop") or (None,) * 3, strict=True)
-                )
+            metrics[f"{prefix}_clicks_per_request"] = clicked.clicks_per_request
+            metrics[f"{prefix}_top_item_share"] = shown.top_item_share
+            effective = shown.effective_items
+            metrics[f"{prefix}_effective_items"] = min(effective, items) if effective else effective
+            if has_random_traffic:
+                lift = self.lift(is_recent=prefix == "loop_recent")
+                metrics[f"{prefix}_lift"] = None if lift is None else lift.value
+                metrics[f"{prefix}_lift_low"] = None if lift is None else lift.low
+                metrics[f"{prefix}_lift_high"] = None if lift is None else lift.high
+
         if pending_s := max(self.spec.pending_s, self.spec.value_pending_s):
-            found["loop_pending_requests"] = total.requests - self.total(pending_s).requests
-        found |= self.reach.metrics() | self._value_metrics()
-        return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
+            metrics["loop_pending_requests"] = total.requests - self.total(pending_s).requests
+        metrics |= self.reach.metrics() | self._value_metrics()
+        return {**metrics, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
     def _value_metrics(self) -> dict[str, float | None]:
         """Return the value per request, if the job defines a value as a weighted sum of labels.
@@ -273,28 +298,30 @@ class Earnings:
         self._add_periods(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
         self.reach.merge(other.reach)
-        self._seen_keys = self._saved_keys = np.append(self._saved_keys, other._saved_keys)[
-            -_REMEMBERED:
-        ]
+        self._saved_keys = np.append(self._saved_keys, other._saved_keys)[-_REMEMBERED:]
+        self._seen_keys = self._saved_keys
 
     def to_dict(self) -> dict[str, Any]:
         """Return the counts as a dictionary, which ProgressiveMetrics adds to its own saved state."""
-        periods = {
-            str(at): [part.tobytes() for part in period[:3]] for at, period in self._periods.items()
+        periods = {}
+        labels = {}
+        for start, period in self._periods.items():
+            arrays = (period.sums, period.items, period.firsts)
+            periods[str(start)] = [array.tobytes() for array in arrays]
+            if period.labels:
+                labels[str(start)] = {name: pair.tobytes() for name, pair in period.labels.items()}
+
+        state: dict[str, Any] = {
+            "label": self.spec.label,
+            "catalog": self.catalog.to_bytes(),
+            "periods": periods,
         }
-        own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
-        labels = {
-            str(at): {name: pair.tobytes() for name, pair in period.labels.items()}
-            for at, period in self._periods.items()
-            if period.labels
-        }
-        more = {
-            "reach": self.reach and self.reach.to_dict(),
-            "labels": labels,
-            **self.arms.to_dict(),
-        }
-        more = {name: state for name, state in more.items() if state}
-        return {"earnings": {**own, **more}, "latest_requests": self._saved_keys.tobytes()}
+        if self.reach:
+            state["reach"] = self.reach.to_dict()
+        if labels:
+            state["labels"] = labels
+        state |= {name: part for name, part in self.arms.to_dict().items() if part}
+        return {"earnings": state, "latest_requests": self._saved_keys.tobytes()}
 
     def reset_after(self, state: Mapping[str, Any]) -> None:
         """Remember the latest requests of a saved state, so that they are not counted again."""
@@ -303,10 +330,9 @@ class Earnings:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
         self.reset_after(state)
-        self._saved_keys, self.catalog = (
-            self._seen_keys,
-            DistinctCount(state["earnings"]["catalog"]),
-        )
+        self._saved_keys = self._seen_keys
+        self.catalog = DistinctCount(state["earnings"]["catalog"])
+
         for start, (sums, items, firsts) in state["earnings"]["periods"].items():
             ids = np.frombuffer(items, np.uint64)
             labels = state["earnings"].get("labels", {}).get(start, {})
@@ -317,6 +343,12 @@ class Earnings:
                 {name: np.frombuffer(pair).reshape(_LABEL_SHAPE) for name, pair in labels.items()},
             )
         self._periods = dict(sorted(self._periods.items()))
+
         self.arms.add_state(state["earnings"])
         if "reach" in state["earnings"]:
             self.reach.load(state["earnings"]["reach"])
+
+
+def _with_top_items(period: Traffic, items: U64) -> Traffic:
+    """Return a period's traffic with the counts of `items`, which has the top item of each ranked request."""
+    return combine_traffic([period._replace(items=items, firsts=np.ones(len(items)))], _MOST_ITEMS)

@@ -65,17 +65,16 @@ class GroupedSums:
 
     def summaries(self) -> dict[str, MetricSummary]:
         """Return the metrics by value, most frequent first and OTHER last."""
-        shown = self._groups_by_count()[: self.capacity]
-        rest = np.array(
-            [self._rows[name] for name in self._groups_by_count()[self.capacity :]], np.int64
-        )
+        names = self._groups_by_count()
+        summaries = {name: self._sums.summary(self._rows[name]) for name in names[: self.capacity]}
+
+        rare_rows = [self._rows[name] for name in names[self.capacity :]]
+        other_rows = np.array([*rare_rows, 0], np.int64)
         other = self._new_sums(1)
-        rest = np.append(rest, 0)
-        other.add_rows(self._sums, rest, np.zeros_like(rest))
-        found = {name: self._sums.summary(self._rows[name]) for name in shown}
+        other.add_rows(self._sums, other_rows, np.zeros_like(other_rows))
         if other.examples[0]:
-            found[OTHER] = other.summary()
-        return found
+            summaries[OTHER] = other.summary()
+        return summaries
 
     def merge(self, other: GroupedSums) -> None:
         names = other._groups_by_count()
@@ -104,6 +103,7 @@ class GroupedSums:
         if len(self._rows) + len(new) > 2 * self.capacity:
             self._keep_groups(self._groups_by_count()[: self.capacity])
             new = [i for i, name in enumerate(names) if name not in self._rows]
+
         new.sort(key=lambda i: (-int(counts[i]), names[i]))
         for i in new[: 2 * self.capacity - len(self._rows)]:
             self._rows[names[i]] = len(self._rows) + 1
@@ -115,10 +115,12 @@ class GroupedSums:
         self._keep_groups([name for name, row in self._rows.items() if not is_deleted[row - 1]])
 
     def _keep_groups(self, kept: list[str]) -> None:
+        """Move all other groups to OTHER, and give the kept ones the rows from 1 on."""
         names = {*kept}
         gone = [name for name in self._groups_by_count() if name not in names]
         rows = np.array([self._rows[name] for name in gone], np.int64)
         self._sums.add_rows(self._sums, rows, np.zeros_like(rows))
+
         self._sums.compact_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))
         self._rows = {name: row for row, name in enumerate(kept, start=1)}
 
@@ -141,11 +143,13 @@ def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
             column = joined
         elif pa.types.is_nested(column.type):
             column = as_strings(column)[0]
+
         encoded: Any = column.dictionary_encode()
         names = [
             NONE if name is None else name for name in as_strings(encoded.dictionary)[0].to_pylist()
         ]
         codes = encoded.indices.fill_null(len(names)).to_numpy(zero_copy_only=False)
         return [*names, NONE], codes.astype(np.int64)
+
     values, inverse = np.unique(np.asarray(keys), return_inverse=True)
     return [str(value) for value in values], inverse.astype(np.int64)

@@ -29,9 +29,9 @@ class HeadMetrics(ProgressiveMetrics):
         single = replace(spec, heads=(), top_k=None, loop=None)
         self.others = {
             name: ProgressiveMetrics(
-                replace(single, of_numbers=of_numbers, ranked=(0,) if at in spec.ranked else ())
+                replace(single, of_numbers=of_numbers, ranked=(0,) if head in spec.ranked else ())
             )
-            for at, (name, of_numbers) in enumerate(spec.heads[1:], start=1)
+            for head, (name, of_numbers) in enumerate(spec.heads[1:], start=1)
         }
         super().__init__(spec)
 
@@ -52,10 +52,20 @@ class HeadMetrics(ProgressiveMetrics):
     ) -> list[WindowSummary]:
         """Add predictions for all labels, and return the first label's newly closed windows."""
         for head, other in enumerate(self.others.values(), start=1):
-            own, counts = _mask_missing_labels(labels[:, head], weights)
-            other.update(probabilities[:, head], own, event_ts_us, groups, records, counts, shown)
-        own, counts = _mask_missing_labels(labels[:, 0], weights)
-        return super().update(probabilities[:, 0], own, event_ts_us, groups, records, counts, shown)
+            head_labels, head_weights = _mask_missing_labels(labels[:, head], weights)
+            other.update(
+                probabilities[:, head],
+                head_labels,
+                event_ts_us,
+                groups,
+                records,
+                head_weights,
+                shown,
+            )
+        head_labels, head_weights = _mask_missing_labels(labels[:, 0], weights)
+        return super().update(
+            probabilities[:, 0], head_labels, event_ts_us, groups, records, head_weights, shown
+        )
 
     def record_served(
         self,
@@ -79,10 +89,14 @@ class HeadMetrics(ProgressiveMetrics):
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
         for head, other in enumerate(self.others.values(), start=1):
-            own, counts = _mask_missing_labels(labels[:, head], weights)
-            other.add_frozen_predictions(live[:, head], frozen[:, head], own, event_ts_us, counts)
-        own, counts = _mask_missing_labels(labels[:, 0], weights)
-        super().add_frozen_predictions(live[:, 0], frozen[:, 0], own, event_ts_us, counts)
+            head_labels, head_weights = _mask_missing_labels(labels[:, head], weights)
+            other.add_frozen_predictions(
+                live[:, head], frozen[:, head], head_labels, event_ts_us, head_weights
+            )
+        head_labels, head_weights = _mask_missing_labels(labels[:, 0], weights)
+        super().add_frozen_predictions(
+            live[:, 0], frozen[:, 0], head_labels, event_ts_us, head_weights
+        )
 
     def reset_after(self, state: Mapping[str, Any]) -> None:
         super().reset_after(state)
@@ -115,6 +129,11 @@ def metrics_by_label(metrics: ProgressiveMetrics) -> dict[str, ProgressiveMetric
     if not isinstance(metrics, HeadMetrics):
         return {}
     return {metrics.spec.heads[0][0]: metrics, **metrics.others}
+
+
+def metrics_of_each_label(metrics: ProgressiveMetrics) -> list[ProgressiveMetrics]:
+    """Return each label's metrics in order, for a model with any number of labels."""
+    return [*metrics_by_label(metrics).values()] or [metrics]
 
 
 def new_metrics(spec: MetricsSpec) -> ProgressiveMetrics:

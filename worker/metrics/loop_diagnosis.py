@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.worker.metrics.traffic import DEPTHS, EXPLORED, POSITIONS
+from trilith.worker.metrics.traffic import COUNTS, DEPTHS, EXPLORED, POSITIONS
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.earnings import Earnings
     from trilith.worker.metrics.traffic import Lift, Traffic
 
-_LEAST_REQUESTS, _LEAST_CLICKS = 500, 50
+# The least traffic that can show a collapse, and unshown items.
+_LEAST_REQUESTS = 500
+_LEAST_CLICKS = 50
+# It takes less evidence to explain a symptom than to raise a warning.
+_LEAST_CLICKS_TO_EXPLAIN = 10
 # In a smaller catalog, one item is often the best for everybody.
 _LEAST_ITEMS = 5
-# Without exploration, a loop has collapsed onto a tenth of its catalog, within these effective numbers of items.
-_FEWEST, _FEW = 1.25, 3.0
+# Without exploration, a loop has collapsed if its effective number of items is at most a tenth of its catalog. That
+# limit is clipped to this range.
+_MIN_COLLAPSE_LIMIT = 1.25
+_MAX_COLLAPSE_LIMIT = 3.0
 # An exploring loop has evidence for its favorite, so it has collapsed only if the top item has this share.
-_ALWAYS = 0.98
+_COLLAPSED_TOP_SHARE = 0.98
 # Positions seem unshown if they have this share of the impressions but at most this share of the clicks.
-_MOST, _STRAY = 0.6, 0.01
+_UNSHOWN_IMPRESSION_SHARE = 0.6
+_UNSHOWN_CLICK_SHARE = 0.01
 # An interval that allows a larger lift needs more traffic, and is no reason to warn.
 _SMALL_LIFT = 0.25
 _UNSHOWN = (
@@ -52,32 +59,41 @@ def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
     """Return the symptoms of an unhealthy closed loop with their likely cause, or None."""
     if earnings is None:
         return None
+
     recent = earnings.recent()
     lift = current_lift(earnings)
-    found = []
-    explores = recent.sums[0, EXPLORED].any()
+    explores = bool(recent.sums[COUNTS, EXPLORED].any())
     items = round(earnings.catalog.estimate())
-    if (lift is None or lift.low <= 0) and _has_diversity_collapsed(
-        recent, items, explores=bool(explores)
-    ):
-        found.append(
+
+    symptoms = []
+    is_gain_unproven = lift is None or lift.low <= 0
+    if is_gain_unproven and _has_diversity_collapsed(recent, items, explores=explores):
+        symptoms.append(
             f"The loop has collapsed: one of {items:,} items came first in "
             f"{recent.top_item_share:.0%} of the last {recent.ranked_requests:,} requests"
         )
     if lift is not None and lift.low <= 0 and lift.high < _SMALL_LIFT:
-        found.append(
+        symptoms.append(
             f"The loop shows no gain over random slates: the lift is {_format_interval(*lift)}"
         )
+
     clicked = earnings.recent(clicks=2 * _LEAST_CLICKS)
-    # It takes less evidence to explain a symptom than to raise a warning.
-    if earnings.spec.logs_all and (
-        text := _diagnose_unshown_items(clicked, 10 if found else _LEAST_CLICKS)
-    ):
-        return LoopProblem(". ".join([*found, text]), _UNSHOWN)
-    cause = _NO_CLICKS if not clicked.clicks else _BLIND if explores else _GREEDY
+    if earnings.spec.logs_all:
+        least_clicks = _LEAST_CLICKS_TO_EXPLAIN if symptoms else _LEAST_CLICKS
+        if unshown := _diagnose_unshown_items(clicked, least_clicks):
+            return LoopProblem(". ".join([*symptoms, unshown]), _UNSHOWN)
+    if not symptoms:
+        return None
+
+    if not clicked.clicks:
+        cause = _NO_CLICKS
+    elif explores:
+        cause = _BLIND
+    else:
+        cause = _GREEDY
     if recent.clicks and recent.ranked_requests == recent.requests:
         cause += ". If one item really is the best, serve.random_share will show a lift"
-    return LoopProblem(". ".join(found), cause) if found else None
+    return LoopProblem(". ".join(symptoms), cause)
 
 
 def current_lift(earnings: Earnings) -> Lift | None:
@@ -91,21 +107,24 @@ def current_lift(earnings: Earnings) -> Lift | None:
 def _has_diversity_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
     share = recent.top_item_share
     effective = recent.effective_items
-    if (
-        not share
-        or not effective
-        or recent.ranked_requests < _LEAST_REQUESTS
-        or items < _LEAST_ITEMS
-    ):
+    has_evidence = recent.ranked_requests >= _LEAST_REQUESTS and items >= _LEAST_ITEMS
+    if not share or not effective or not has_evidence:
         return False
-    return share >= _ALWAYS if explores else effective <= min(_FEW, max(_FEWEST, items / 10))
+
+    if explores:
+        return share >= _COLLAPSED_TOP_SHARE
+    return effective <= min(_MAX_COLLAPSE_LIMIT, max(_MIN_COLLAPSE_LIMIT, items / 10))
 
 
 def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
+    """Return a description if most impressions are at positions that get almost no clicks, or else None."""
+    # Both counts are cumulative over the position bins. The bins up to `last` have nearly all clicks.
     logged, clicks = recent.sums[:, POSITIONS].cumsum(axis=1)
-    last = int((clicks >= (1 - _STRAY) * clicks[-1]).argmax())
-    if clicks[-1] < least_clicks or logged[last] >= (1 - _MOST) * logged[-1]:
+    last = int((clicks >= (1 - _UNSHOWN_CLICK_SHARE) * clicks[-1]).argmax())
+    are_enough_shown = logged[last] >= (1 - _UNSHOWN_IMPRESSION_SHARE) * logged[-1]
+    if clicks[-1] < least_clicks or are_enough_shown:
         return None
+
     top = f"{DEPTHS[last]} positions" if last else "position"
     return (
         f"Most logged candidates seem never to be shown: {clicks[last]:,.0f} of {clicks[-1]:,.0f} clicks "
@@ -118,19 +137,18 @@ def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
     recent = earnings.recent()
     lift = current_lift(earnings)
     metrics = earnings.metrics()
+
     text = "The loop's requests still await their labels."
     if (value := metrics.get("loop_recent_value_per_request")) is not None:
         text = f"The loop earns a value of {value:,.4g} per request."
     elif (clicks := metrics["loop_recent_clicks_per_request"]) is not None:
         text = f"The loop earns {clicks:#.3g} clicks per request."
+
     if (problem := diagnose_closed_loop(earnings)) is not None:
         return False, f"{text} {problem}."
     if lift is None:
-        fix = (
-            "more random traffic"
-            if recent.ranked_requests < recent.requests
-            else "serve.random_share"
-        )
+        has_random_traffic = recent.ranked_requests < recent.requests
+        fix = "more random traffic" if has_random_traffic else "serve.random_share"
         return None, f"{text} Measuring its lift over random slates needs {fix}."
     text += f" Its lift over random slates is {_format_interval(*lift)}"
     return (True, f"{text}.") if lift.low > 0 else (None, f"{text}, which shows no gain yet.")

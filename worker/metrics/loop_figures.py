@@ -14,7 +14,7 @@ SOURCE_HEADINGS = ("source", "impressions", "clicks", "click rate")
 
 def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
     """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
-    found = []
+    rows = []
     for name, style in (
         ("value_per_request", ",.4g"),
         ("clicks_per_request", "#.3g"),
@@ -26,33 +26,37 @@ def format_loop_metrics(metrics: Mapping[str, float | None]) -> list[tuple[str, 
                 formatting.UNKNOWN if value is None else format(value, style)
                 for value in (metrics[f"loop_recent_{name}"], metrics[f"loop_{name}"])
             )
-            found.append((name.replace("_", " "), recent, f"recently; {total} overall"))
+            rows.append((name.replace("_", " "), recent, f"recently; {total} overall"))
     if pending := metrics.get("loop_pending_requests"):
-        found.append(("pending requests", f"{pending:,.0f}", "await a late label"))
+        rows.append(("pending requests", f"{pending:,.0f}", "await a late label"))
+
     if (lift := metrics.get("loop_lift")) is not None:
         low = metrics["loop_lift_low"]
         high = metrics["loop_lift_high"]
         note = f"overall; 95% interval {low:+.0%} to {high:+.0%}"
-        found.append(("lift over random", f"{lift:+.0%}", note))
+        rows.append(("lift over random", f"{lift:+.0%}", note))
     elif "loop_lift" in metrics:
-        found.append(("lift over random", formatting.UNKNOWN, "needs more random traffic"))
+        rows.append(("lift over random", formatting.UNKNOWN, "needs more random traffic"))
+
     if (coverage := metrics.get("loop_coverage")) is not None:
         note = f"of {metrics['loop_catalog_items']:,.0f} items shown"
-        found.append(("catalog coverage", f"{coverage:.1%}", note))
+        rows.append(("catalog coverage", f"{coverage:.1%}", note))
     if (wait_s := metrics.get("loop_new_item_wait_p50_s")) is not None:
         note = f"median; p90 {formatting.format_seconds(metrics['loop_new_item_wait_p90_s'])}"
-        found.append(("new item wait", formatting.format_seconds(wait_s), note))
-    return found
+        rows.append(("new item wait", formatting.format_seconds(wait_s), note))
+    return rows
 
 
 def candidate_source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float, float]]:
     """Return the name, impressions and clicks of each candidate source, the most shown first."""
-    found = [
-        (name, impressions or 0.0, metrics[f"loop_clicks_from_{name}"] or 0.0)
-        for key, impressions in metrics.items()
-        if (name := key.removeprefix("loop_impressions_from_")) != key
-    ]
-    return sorted(found, key=lambda pair: (-pair[1], pair[0]))
+    prefix = "loop_impressions_from_"
+    sources = []
+    for key, impressions in metrics.items():
+        if key.startswith(prefix):
+            name = key.removeprefix(prefix)
+            clicks = metrics[f"loop_clicks_from_{name}"]
+            sources.append((name, impressions or 0.0, clicks or 0.0))
+    return sorted(sources, key=lambda source: (-source[1], source[0]))
 
 
 def candidate_source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str, str]]:

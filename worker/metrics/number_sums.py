@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
     from trilith.worker.metrics.summary import MetricSummary
 
+# This lower bound keeps logarithms finite.
 _LEAST = 1e-12
 
 
@@ -73,12 +74,16 @@ class NumberSums:
         """Add examples from finite float64[n] arrays. See ScoreSums.add for `rows` and `weights`."""
         weight = np.ones(len(labels)) if weights is None else weights / WEIGHT_ONE
         errors = predictions - labels
-        amounts = (labels >= 0) & (predictions >= 0)
-        y = np.where(amounts, labels, 0.0)
-        mean = np.where(amounts, predictions, 0.0)
+
+        # The Poisson deviance is 2 (y log(y / mean) - (y - mean)).
+        is_non_negative = (labels >= 0) & (predictions >= 0)
+        y = np.where(is_non_negative, labels, 0.0)
+        mean = np.where(is_non_negative, predictions, 0.0)
         entropy = y * np.log(np.maximum(y, _LEAST))
         deviance = 2 * (entropy - y * np.log(np.maximum(mean, _LEAST)) - (y - mean))
-        found = np.stack(
+
+        # The columns are the fields of SettledNumbers.
+        terms = np.stack(
             [
                 np.ones(len(labels)),
                 weight,
@@ -93,9 +98,9 @@ class NumberSums:
             axis=1,
         )
         if rows is None:
-            self._sums[0] += found.sum(axis=0)
+            self._sums[0] += terms.sum(axis=0)
         else:
-            np.add.at(self._sums, rows, found)
+            np.add.at(self._sums, rows, terms)
 
     def to_totals(self, row: int = 0) -> SettledNumbers:
         return SettledNumbers(*self._sums[row].tolist())
@@ -124,10 +129,10 @@ class NumberSums:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the sums from to_dict() output, zeroing any further groups. Raises MetricsError if invalid."""
         try:
-            found = np.frombuffer(state["numbers"], "<f8").reshape(-1, self._sums.shape[1])
+            saved = np.frombuffer(state["numbers"], "<f8").reshape(-1, self._sums.shape[1])
         except (KeyError, TypeError, ValueError) as error:
             raise MetricsError(f"invalid metrics state: {error!r}") from error
-        if len(found) > len(self._sums):
+        if len(saved) > len(self._sums):
             raise MetricsError("invalid metrics state: it has more sums than these settings allow")
         self._sums[:] = 0
-        self._sums[: len(found)] = found
+        self._sums[: len(saved)] = saved

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -26,9 +26,21 @@ if TYPE_CHECKING:
 # Every change of the served models or their shares starts new arms. The oldest are dropped.
 _MOST_ARMS = 128
 # An interval needs requests in most groups of both models, and some value in this many.
-_LEAST_GROUPS, _LEAST_EARNING_GROUPS = 15, 5
+_LEAST_GROUPS = 15
+_LEAST_EARNING_GROUPS = 5
 # Pending requests are summed in this many steps per label window, which bounds their memory.
 _STEPS = 32
+# Any number of this many digits fits in an int64.
+_MOST_VERSION_DIGITS = 18
+
+
+class ArmComparison(NamedTuple):
+    """A model's value per request, and its difference from the live model's, with a 95% margin if that is known."""
+
+    requests: int
+    value: float
+    difference: float
+    margin: float | None
 
 
 def realized_labels(
@@ -36,20 +48,21 @@ def realized_labels(
 ) -> dict[str, F64]:
     """Return what each record adds to each label: 0 if it is missing or invalid, or if its condition is not met."""
     columns = []
-    realized = {}
     for label in labels:
         if label.positive_if is not None and label.column in records.schema.names:
             numbers = binary_labels(records[label.column], label.positive_if)[0]
         else:
             numbers = numeric_column(records, label.column)
         columns.append(np.where((numbers >= label.least) & (numbers <= label.most), numbers, 0))
+
+    realized = {}
     for label, numbers in zip(labels, columns, strict=True):
-        counts = (
+        is_counted = (
             is_example | (is_correction & label.adds_late) | final_label_mask(records, label.column)
         )
         for condition in label.conditions:
-            counts &= columns[condition] == 1
-        realized[label.name] = numbers * counts
+            is_counted &= columns[condition] == 1
+        realized[label.name] = numbers * is_counted
     return realized
 
 
@@ -87,10 +100,12 @@ class ArmOutcomes:
         """Count the records that the traffic split assigned. `is_first` marks one record of each request."""
         if AB_ARM not in records.schema.names:
             return
+
         arms, codes = dictionary_encode(
             as_strings(to_simplest_type(records[AB_ARM]))[0].fill_null("")
         )
         groups = numeric_column(records, AB_GROUP)
+
         for code, arm in enumerate(map(str, arms.to_pylist())):
             if _split_version(arm) < 0:
                 continue
@@ -121,34 +136,43 @@ class ArmOutcomes:
 
     def compare(
         self, model: str, live: str, weights: Mapping[str, float], versions: range
-    ) -> tuple[int, float, float, float | None] | None:
-        """Return a model's requests, its value per request, the difference from `live`, and its 95% margin.
+    ) -> ArmComparison | None:
+        """Compare a model with the model `live`, over these versions of the traffic split.
 
         The versions get Mantel-Haenszel weights, and the margin is a jackknife over the groups. Returns None
         until label windows have ended for traffic that the two models shared.
         """
-        pairs = [
-            [self._values(arm.removesuffix(model) + name, weights) for name in (model, live)]
-            for arm in self._sums
-            if _is_arm_of(arm, model, versions)
-        ]
-        pairs = [pair for pair in pairs if pair[0][:, 0].any() and pair[1][:, 0].any()]
+        pairs = []
+        for arm in self._sums:
+            if _is_arm_of(arm, model, versions):
+                model_sums = self._values(arm, weights)
+                live_sums = self._values(arm.removesuffix(model) + live, weights)
+                both_have_requests = model_sums[:, 0].any() and live_sums[:, 0].any()
+                if both_have_requests:
+                    pairs.append([model_sums, live_sums])
         if not pairs:
             return None
-        sums = np.transpose(pairs, (2, 0, 1, 3))  # by group, version and model
+        sums = np.transpose(pairs, (2, 0, 1, 3))  # [group, version, model, (requests, value)]
+
+        # These arrays are [sample, version, model]. Sample 0 has all groups, and each other sample omits one.
         requests, values = np.moveaxis(leave_one_out_sums(sums), -1, 0)
-        shares = (requests.prod(axis=2) / np.maximum(requests.sum(axis=2), 1))[:, :, None]
-        means = (shares * values / np.maximum(requests, 1)).sum(axis=1) / np.maximum(
-            shares.sum(axis=1), 0.5
-        )
+        # A version in which the models have m and n requests weighs m n / (m + n), which is 0 or at least 0.5.
+        version_weights = (requests.prod(axis=2) / np.maximum(requests.sum(axis=2), 1))[:, :, None]
+        weighted_rates = version_weights * values / np.maximum(requests, 1)
+        means = weighted_rates.sum(axis=1) / np.maximum(version_weights.sum(axis=1), 0.5)
         differences = means[:, 0] - means[:, 1]
+
         margin = None
-        if (
-            np.count_nonzero(sums.sum(axis=1), axis=0) >= [_LEAST_GROUPS, _LEAST_EARNING_GROUPS]
-        ).all():
+        served_groups, earning_groups = np.count_nonzero(sums.sum(axis=1), axis=0).T
+        if served_groups.min() >= _LEAST_GROUPS and earning_groups.min() >= _LEAST_EARNING_GROUPS:
             error = float(np.sqrt((GROUPS - 1) * differences[1:].var()))
             margin = student_t_quantile(0.95, GROUPS - 1) * error
-        return int(requests[0, :, 0].sum()), float(means[0, 0]), float(differences[0]), margin
+        return ArmComparison(
+            requests=int(requests[0, :, 0].sum()),
+            value=float(means[0, 0]),
+            difference=float(differences[0]),
+            margin=margin,
+        )
 
     def to_dict(self) -> dict[str, Any]:
         arms = {
@@ -189,5 +213,5 @@ def _is_arm_of(arm: str, model: str, versions: range) -> bool:
 
 def _split_version(arm: str) -> int:
     """Return the version of an arm's traffic split, or -1 if the string is no arm."""
-    version = arm[:18].partition("/")[0]
+    version = arm[:_MOST_VERSION_DIGITS].partition("/")[0]
     return int(version) if version.isdecimal() else -1

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 RULES = ("clicks of the last hour", "click rate of the last hour")
 # The maximum number of tracked items, which take 0.5 MB. Beyond it, the least clicked are dropped.
 _CAPACITY = 1 << 14
+# An item's row counts views and clicks (ps.kernels.counters), in the current and the previous pane of one hour.
 _LAYOUT = counter_layout(2, 1)
 _PANES: I64 = np.array([3_600 // TICK_S], np.int64)
-# The clicks among the first four counts of a row.
-_CLICKS = slice(_LAYOUT.counts_at + 2, _LAYOUT.counts_at + 4)
 _VIEWS = slice(_LAYOUT.counts_at, _LAYOUT.counts_at + 2)
-_LATEST = np.int64((1 << 30) - 1)
+_CLICKS = slice(_LAYOUT.counts_at + 2, _LAYOUT.counts_at + 4)
+_LAST_TICK = np.int64((1 << 30) - 1)
 _SCORES = len(RULES)
 # The key of the first row, which counts all items.
 _ALL = np.uint64(np.iinfo(np.uint64).max)
@@ -60,12 +60,13 @@ class Popularity:
         starts = slate_starts(groups, np.arange(len(groups)))
         if are_slates_contiguous(starts):
             return self._score_then_count_clicks(shown, starts, clicked, event_ts_us, weights)
+
         order = np.argsort(starts, kind="stable")
-        own = None if weights is None else weights[order]
-        found = self._score_then_count_clicks(
-            shown[order], starts[order], clicked[order], event_ts_us[order], own
+        sorted_weights = None if weights is None else weights[order]
+        scores = self._score_then_count_clicks(
+            shown[order], starts[order], clicked[order], event_ts_us[order], sorted_weights
         )
-        return found[:, np.argsort(order)]
+        return scores[:, np.argsort(order)]
 
     def _score_then_count_clicks(
         self, shown: U64, groups: I64, clicked: Bool, event_ts_us: I64, weights: I64 | None
@@ -74,13 +75,14 @@ class Popularity:
         scores = np.empty((_SCORES, n), np.float32)
         if not n:
             return scores
+
         self._ensure_capacity(min(n, _CAPACITY // 4))
         places = self._find_or_add_rows(shown)
         ticks = event_ts_us // (1_000_000 * TICK_S) + 1
         score_by_clicks(
             places,
             equal_run_bounds(groups),
-            np.clip(ticks, 1, _LATEST),
+            np.clip(ticks, 1, _LAST_TICK),
             clicked,
             np.full(n, WEIGHT_ONE) if weights is None else weights,
             self._rows.reshape(-1),
@@ -128,10 +130,15 @@ class Popularity:
             or histogram.size != self._histogram.size
         ):
             raise MetricsError("invalid metrics state: the recent click counts are incomplete")
+
         self._histogram = histogram.reshape(self._histogram.shape)
         self._rebuild_table(keys, rows, None)
 
     def _rebuild_table(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
+        """Replace the table by one with these items, and with capacity for `more` others.
+
+        before: The items' restored counts, which are used for scoring but not saved again, or None.
+        """
         # Allocate little, because merging the workers' reports creates many of these objects.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
@@ -172,26 +179,28 @@ class Popularity:
         if not has_room.all():
             places = places[has_room]
             rows = rows[has_room]
-        own = self._rows.take(places, axis=0)
-        add_counters(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
+
+        sums = self._rows.take(places, axis=0)
+        add_counters(sums.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
         # Viewing each row as one item makes the copy several times faster.
-        self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
+        self._rows.view(_ROW)[:, 0][places] = sums.view(_ROW)[:, 0]
 
     def _evict_least_clicked(self) -> None:
         """Drop the least clicked items from the click count table, until it is at most half full."""
         rows = self._rows[: self._item_count]
-        both = (
-            [rows]
-            if not len(self._previous_rows)
-            else [rows, self._previous_rows[: self._item_count]]
-        )
-        now = max(int(rows[0, LAST]) for rows in both)
-        clicks = sum(rows[:, _CLICKS].sum(axis=1) * _is_recent(rows, now) for rows in both)
-        views = sum(rows[:, _VIEWS].sum(axis=1) * _is_recent(rows, now) for rows in both)
+        tables = [rows]
+        if len(self._previous_rows):
+            tables.append(self._previous_rows[: self._item_count])
+        now = max(int(table[0, LAST]) for table in tables)
+        clicks = sum(table[:, _CLICKS].sum(axis=1) * _is_recent(table, now) for table in tables)
+        views = sum(table[:, _VIEWS].sum(axis=1) * _is_recent(table, now) for table in tables)
+
+        # Row 0 has the total, and always stays. The items are ranked by clicks, then by views, and then by ID.
         keys = self._keys[: self._item_count]
         order = np.lexsort((keys[1:], -views[1:].astype(np.int64), -clicks[1:].astype(np.int64)))
         kept = np.append(0, order[: _CAPACITY // 2] + 1)
         kept = kept[(views[kept] > 0) | (kept == 0)]
+
         before = self._previous_rows[kept] if len(self._previous_rows) else None
         self._rebuild_table(keys[kept], rows[kept], before, _CAPACITY)
 
@@ -205,6 +214,6 @@ def _is_recent(rows: U32, now: int) -> Bool:
 
 
 def _pad_to_capacity(rows: U32, capacity: int) -> U32:
-    found = np.zeros((capacity, _LAYOUT.width), np.uint32)
-    found[: len(rows)] = rows
-    return found
+    padded = np.zeros((capacity, _LAYOUT.width), np.uint32)
+    padded[: len(rows)] = rows
+    return padded

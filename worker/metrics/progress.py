@@ -20,8 +20,13 @@ if TYPE_CHECKING:
 CATCHING_UP = "catching up with history"
 # The fields of RunProgress that hold one metric of the label's predictions.
 LABEL_METRICS = (
-    *("auc", "log_loss", "normalized_entropy", "calibration"),
-    *("window_auc", "window_log_loss", "rmse"),
+    "auc",
+    "log_loss",
+    "normalized_entropy",
+    "calibration",
+    "window_auc",
+    "window_log_loss",
+    "rmse",
 )
 # Earlier releases pickle a RunProgress as a list of these fields, which `trilith stop` gets from their jobs.
 _PICKLED_FIELDS = """
@@ -58,15 +63,22 @@ class RunProgress(TrainingCounters):
     """The progress of a run at one moment. Rates and metrics are None until they are known.
 
     examples: Examples trained on so far, including `examples_before` from earlier runs.
-    quarantined: Rejected records, by reason. passes: See PassProgress.pass_count_summary().
-    window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
+    quarantined: Rejected records, by reason.
+    passes: See PassProgress.pass_count_summary().
+    window_*: Metrics of the last closed event-time window.
+    ranking: Metrics within impressions.
     staleness_*: Seconds from reading an example to serving its update, over recent model updates.
-    saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
+    saved_epoch: The model version of this run's newest checkpoint.
+    state: As in `ps-admin status`.
     history: The progress through the historical data, until training reaches the live stream.
-    held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
-    retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
-    loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.explained_decisions().
-    active_workers: How many of the job's `workers` train. idle_workers_reason: Why the others do not.
+    held: Why the anomaly guard blocks publishing.
+    stall: Why training is stalled although data is waiting.
+    retrieval: The top-k metrics of a job that recommends.
+    has_labels: False if the job has only top-k metrics.
+    loop: The metrics of what a closed loop earns, by name.
+    recipe: See job.model_recipe.explained_decisions().
+    active_workers: How many of the job's `workers` train.
+    idle_workers_reason: Why the others do not.
     drifting_columns: The columns whose drift is hidden because the source shuffles its records.
     """
 
@@ -114,9 +126,12 @@ class RunProgress(TrainingCounters):
     def __setstate__(self, state: Any) -> None:
         """Restore a pickle of any release. Fields that it lacks get their defaults."""
         RunProgress.__init__(self)
-        is_list = isinstance(state, list)
-        pickled = zip(_PICKLED_FIELDS.split(), state, strict=False) if is_list else state[1].items()
-        for name, value in pickled:
+        if isinstance(state, list):
+            values = dict(zip(_PICKLED_FIELDS.split(), state, strict=False))
+        else:
+            _, values = state  # an object with slots is pickled as (None, slots)
+
+        for name, value in values.items():
             if hasattr(self, name):
                 setattr(self, name, value)
 

@@ -10,7 +10,8 @@ import numpy as np
 
 from trilith.model.features.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.freshness import FreshnessMetrics, FrozenSums
+from trilith.worker.metrics.freshness import FreshnessMetrics
+from trilith.worker.metrics.frozen_check import FrozenSums
 from trilith.worker.metrics.groups import GroupedSums, encode_group_keys
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
@@ -44,10 +45,14 @@ class ProgressiveMetrics:
 
     Totals are bit-identical for any order and batching of the examples. An example whose prediction is NaN or
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
-    absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
-    `served` counts the examples that were scored as served, and `shrunk` those that the floor changed.
-    `earnings` has the clicks and shown items of a closed loop. `running`, `repeats` and `frozen_sums` detect inflated metrics.
-    `unchecked` counts the examples of recent extra passes without early stopping, whose effect is not measured.
+    absolute and Poisson errors instead.
+
+    retrieval: The top-k metrics of a job that recommends.
+    earnings: The clicks and shown items of a closed loop.
+    running, repeats, frozen_sums: The checks that detect inflated metrics.
+    served: The number of examples that were scored by the prediction that was served.
+    shrunk: The number of examples whose prediction train.floor changed.
+    unchecked: The number of examples in recent extra passes without early stopping, whose effect is not measured.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -58,18 +63,22 @@ class ProgressiveMetrics:
 
     def clear(self) -> None:
         self.invalid = self.served = self.shrunk = self.unchecked = 0
-        self.running, self.repeats = RunningRate(), DuplicateRowSketch()
+        self.running = RunningRate()
+        self.repeats = DuplicateRowSketch()
         self.frozen_sums = FrozenSums()
+
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
         )
         self._windows = self._new_windows()
         self._groups = {name: self._new_group() for name in self.spec.group_by}
+
         self._ranking = self._new_ranking()
         self._training_ranking = RankingMetrics(1, 0, self.spec.keep_windows)
         is_compared = self._ranking is not None and self.spec.shown is not None
         self._popularity = Popularity() if is_compared else None
+
         self._freshness = self._new_freshness()
         self.retrieval = self._new_retrieval()
         self.earnings: Earnings | None = None
@@ -100,14 +109,10 @@ class ProgressiveMetrics:
         is_regression = self.spec.of_numbers and not self.spec.is_ranked
         if not self.spec.impressions or is_regression or not self.spec.has_labels:
             return None
-        whole = self.spec.impression_column is None
-        reach = 0 if whole else SLATE_REACH
-        return RankingMetrics(
-            self.spec.ndcg_at,
-            reach,
-            self.spec.keep_windows,
-            0 if self.spec.shown is None else len(RULES),
-        )
+
+        reach = 0 if self.spec.impression_column is None else SLATE_REACH
+        baselines = 0 if self.spec.shown is None else len(RULES)
+        return RankingMetrics(self.spec.ndcg_at, reach, self.spec.keep_windows, baselines)
 
     def _new_windows(self) -> EventTimeWindows | None:
         if self._window_us is None:
@@ -144,28 +149,30 @@ class ProgressiveMetrics:
         shown: The IDs of the feature spec.shown, if known.
         """
         logits: F64
-        positive: Any  # the label's value, for numeric labels
+        targets: Any  # Bool for binary labels, and F64 for numeric ones
         if self.spec.of_numbers:
             logits = probabilities.astype(np.float64)
-            positive = labels.astype(np.float64)
-            good = np.isfinite(logits) & np.isfinite(positive)
+            targets = labels.astype(np.float64)
+            is_valid = np.isfinite(logits) & np.isfinite(targets)
         else:
             logits = clipped_logits(probabilities)
-            good = ~np.isnan(logits) & ((labels == 0.0) | (labels == 1.0))
-            positive = labels == 1.0
-        everything = bool(good.all())
-        if not everything:
-            self.invalid += int((~good).sum())
+            is_valid = ~np.isnan(logits) & ((labels == 0.0) | (labels == 1.0))
+            targets = labels == 1.0
+        are_all_valid = bool(is_valid.all())
+        if not are_all_valid:
+            self.invalid += int((~is_valid).sum())
+
         units = None
         if weights is not None:
             units = to_fixed_point_weights(weights)
-            good &= units > 0
-            everything = bool(good.all())
-            units = units[good]
-        if not everything:
-            logits = logits[good]
-            positive = positive[good]
-            event_ts_us = event_ts_us[good]
+            is_valid &= units > 0
+            are_all_valid = bool(is_valid.all())
+            units = units[is_valid]
+        if not are_all_valid:
+            logits = logits[is_valid]
+            targets = targets[is_valid]
+            event_ts_us = event_ts_us[is_valid]
+
         encoded = {}
         for name in self.spec.columns:
             if groups is None or name not in groups:
@@ -173,33 +180,41 @@ class ProgressiveMetrics:
                     f"cannot group metrics by {name!r}: the batch has no such column"
                 )
             names, codes = encode_group_keys(groups[name])
-            encoded[name] = names, codes if everything else codes[good]
-        self._total.add(logits, positive, weights=units)
+            encoded[name] = names, codes if are_all_valid else codes[is_valid]
+
+        self._total.add(logits, targets, weights=units)
         self.unchecked = max(0, self.unchecked - _CHECKED_PER_EXAMPLE * len(logits))
-        slates = (np.arange(len(good)) if records is None else records)[good]
-        counts = np.ones(len(slates), np.float32) if weights is None else weights[good]
-        self.running.add(probabilities[good], positive, counts, slates, not self.spec.of_numbers)
+        slates = (np.arange(len(is_valid)) if records is None else records)[is_valid]
+        counts = np.ones(len(slates), np.float32) if weights is None else weights[is_valid]
+        self.running.add(probabilities[is_valid], targets, counts, slates, not self.spec.of_numbers)
         for name, group in self._groups.items():
-            group.update(*encoded[name], logits, positive, units)
+            group.update(*encoded[name], logits, targets, units)
+
         if self._ranking is not None:
             column = self.spec.impression_column
             keys = slates.astype(np.uint64) if column is None else impression_keys(*encoded[column])
-            plain = None
-            scores = probabilities[good]
-            clicked = positive
+            baseline_scores = None
+            scores = probabilities[is_valid]
+            clicked = targets
             if self.spec.of_numbers:
                 scores = np.nan_to_num(slate_ranks(scores, slates))
-                clicked = is_relevant(positive, slates)
+                clicked = is_relevant(targets, slates)
+
             if self._popularity is not None and shown is not None:
-                plain = self._popularity.update(shown[good], keys, clicked, event_ts_us, units).T
+                baseline_scores = self._popularity.update(
+                    shown[is_valid], keys, clicked, event_ts_us, units
+                ).T
             if column is None and self.spec.loop is not None:
                 # A history without request IDs would count as perfectly ranked slates of one.
                 _, slate, sizes = np.unique(keys, return_inverse=True, return_counts=True)
                 keys[sizes[slate] == 1] = NO_IMPRESSION
-            self._ranking.update(keys, scores, clicked, self._open_windows(event_ts_us), plain)
+            self._ranking.update(
+                keys, scores, clicked, self._open_windows(event_ts_us), baseline_scores
+            )
+
         if self._windows is None:
             return []
-        return self._windows.update(logits, positive, event_ts_us, units)
+        return self._windows.update(logits, targets, event_ts_us, units)
 
     def record_served(
         self,
@@ -214,21 +229,24 @@ class ProgressiveMetrics:
 
         `at_training` holds the predictions made just before training, for windows_at_training().
         """
-        good = np.isfinite(labels)
+        is_valid = np.isfinite(labels)
         units = None if weights is None else to_fixed_point_weights(weights)
         if units is not None:
-            good &= units > 0
-        self.served += int(np.count_nonzero(good & ~np.isnan(served)))
+            is_valid &= units > 0
+        self.served += int(np.count_nonzero(is_valid & ~np.isnan(served)))
+
         windows = self._ensure_training_windows()
         if windows is not None:
             logits = clipped_logits(at_training)
-            good &= ~np.isnan(logits)
-            units = None if units is None else units[good]
-            windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
+            is_valid &= ~np.isnan(logits)
+            units = None if units is None else units[is_valid]
+            windows.update(logits[is_valid], labels[is_valid] == 1.0, event_ts_us[is_valid], units)
             if self._ranking is not None and slates is not None:
-                keys = slates[good].astype(np.uint64)
-                numbers = event_ts_us[good] // windows.window_us
-                self._training_ranking.update(keys, at_training[good], labels[good] == 1.0, numbers)
+                keys = slates[is_valid].astype(np.uint64)
+                numbers = event_ts_us[is_valid] // windows.window_us
+                self._training_ranking.update(
+                    keys, at_training[is_valid], labels[is_valid] == 1.0, numbers
+                )
 
     def _ensure_training_windows(self) -> EventTimeWindows | None:
         """Return the windows of the predictions at training time, and create them on first use."""
@@ -238,10 +256,13 @@ class ProgressiveMetrics:
 
     def windows_at_training(self) -> list[WindowSummary]:
         """Return the windows as scored just before training, which is comparable between served and other models."""
-        own = [] if self._at_training is None else self._at_training.summaries()
-        ranking_of = self._training_ranking.window
-        own = [replace(w, ranking=ranking_of(w.begin_us // (w.end_us - w.begin_us))) for w in own]
-        return list({window.begin_us: window for window in (*self.windows(), *own)}.values())
+        by_start = {window.begin_us: window for window in self.windows()}
+        if self._at_training is not None:
+            for window in self._at_training.summaries():
+                number = window.begin_us // self._at_training.window_us
+                ranking = self._training_ranking.window(number)
+                by_start[window.begin_us] = replace(window, ranking=ranking)
+        return list(by_start.values())
 
     @property
     def served_share(self) -> float:
@@ -282,15 +303,20 @@ class ProgressiveMetrics:
         """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
-        total = self._ranking.total()
-        latest = self._ranking.second_half_summary()
-        found = list(zip(RULES, self._popularity.aucs(), total.others, strict=True))
-        if found[0][1] is None:
+
+        aucs = self._popularity.aucs()
+        if aucs[0] is None:
             return None
-        at = max(range(len(found)), key=lambda at: (found[at][2] or 0.0, found[at][1] or 0.0))
-        own, other = (None, None) if latest is None else (latest.gauc, latest.others[at])
-        both = None if own is None or other is None else (own, other)
-        return PopularityBaseline(*found[at], latest=both)
+        gaucs = self._ranking.total().others
+        best = max(range(len(RULES)), key=lambda rule: (gaucs[rule] or 0.0, aucs[rule] or 0.0))
+
+        latest_gaucs = None
+        latest = self._ranking.second_half_summary()
+        if latest is not None:
+            baseline_gauc = latest.others[best]
+            if latest.gauc is not None and baseline_gauc is not None:
+                latest_gaucs = (latest.gauc, baseline_gauc)
+        return PopularityBaseline(RULES[best], aucs[best], gaucs[best], latest_gaucs)
 
     def reset_after(self, state: Mapping[str, Any]) -> None:
         """Reset the metrics, but keep the parts of the saved `state` that state_kept_after_reset() lists."""
@@ -313,8 +339,8 @@ class ProgressiveMetrics:
 
     def latest_windows(self, count: int) -> list[MetricSummary]:
         """Return the metrics of up to `count` of the latest closed windows, in time order."""
-        found = [] if self._windows is None else self._windows.latest_closed(count)
-        return [window.metrics for window in found]
+        windows = [] if self._windows is None else self._windows.latest_closed(count)
+        return [window.metrics for window in windows]
 
     def windows(self) -> list[WindowSummary]:
         """Return the kept windows in time order, including open ones."""
@@ -346,6 +372,7 @@ class ProgressiveMetrics:
             raise MetricsError(
                 "cannot merge metrics with different specs; use the same MetricsSpec"
             )
+
         self.invalid += other.invalid
         self.served += other.served
         self.shrunk += other.shrunk
@@ -353,14 +380,19 @@ class ProgressiveMetrics:
         self.running.merge(other.running)
         self.repeats.merge(other.repeats)
         self.frozen_sums.merge(other.frozen_sums)
-        if other._at_training is not None and (own := self._ensure_training_windows()) is not None:
-            own.merge(other._at_training)
-            self._training_ranking.merge(other._training_ranking)
+
+        if other._at_training is not None:
+            at_training = self._ensure_training_windows()
+            if at_training is not None:
+                at_training.merge(other._at_training)
+                self._training_ranking.merge(other._training_ranking)
+
         self._total.add_rows(other._total, _FIRST, _FIRST)
         if self._windows is not None and other._windows is not None:
             self._windows.merge(other._windows)
         for name, group in self._groups.items():
             group.merge(other._groups[name])
+
         if self._ranking is not None and other._ranking is not None:
             self._ranking.merge(other._ranking)
         if self._popularity is not None and other._popularity is not None:
@@ -374,7 +406,7 @@ class ProgressiveMetrics:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the spec and the state as numbers, strings and bytes. Closed windows have no histograms."""
-        return {
+        state: dict[str, Any] = {
             "version": _VERSION,
             "spec": self.spec.to_dict(),
             "invalid": self.invalid,
@@ -385,16 +417,22 @@ class ProgressiveMetrics:
             "windows": self._windows.to_dict() if self._windows is not None else None,
             "groups": {name: group.to_dict() for name, group in self._groups.items()},
             "ranking": None if self._ranking is None else self._ranking.to_dict(),
-            **({} if self._popularity is None else {"popularity": self._popularity.to_dict()}),
-            "freshness": None if self._freshness is None else self._freshness.to_dict(),
-            **({} if self.retrieval is None else {"retrieval": self.retrieval.to_dict()}),
-            **({} if self.earnings is None else self.earnings.to_dict()),
-            **({"served": self.served} if self.served else {}),
-            **({"shrunk": self.shrunk} if self.shrunk else {}),
-            **({"unchecked": self.unchecked} if self.unchecked else {}),
-            **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
-            **({"training_ranking": self._training_ranking.to_dict()} if self._at_training else {}),
         }
+
+        if self._popularity is not None:
+            state["popularity"] = self._popularity.to_dict()
+        state["freshness"] = None if self._freshness is None else self._freshness.to_dict()
+        if self.retrieval is not None:
+            state["retrieval"] = self.retrieval.to_dict()
+        if self.earnings is not None:
+            state |= self.earnings.to_dict()
+
+        counts = {"served": self.served, "shrunk": self.shrunk, "unchecked": self.unchecked}
+        state |= {name: count for name, count in counts.items() if count}
+        if self._at_training is not None:
+            state["at_training"] = self._at_training.to_dict()
+            state["training_ranking"] = self._training_ranking.to_dict()
+        return state
 
     @classmethod
     def from_dict(cls, state: Mapping[str, Any], spec: MetricsSpec | None = None) -> Self:
@@ -425,83 +463,128 @@ class ProgressiveMetrics:
             raise MetricsError(
                 f"the metrics state has version {state['version']}, expected {_VERSION}"
             )
-        old = state["spec"]
-
-        def describe_changes(*names: str) -> str:
-            return ", ".join(
-                f"{name} was {old[name]}, is {getattr(self.spec, name)}"
-                for name in names
-                if old[name] != getattr(self.spec, name)
-            )
-
-        if bool(old.get("of_numbers")) != self.spec.of_numbers:
+        if bool(state["spec"].get("of_numbers")) != self.spec.of_numbers:
             return ["all metrics (the loss function changed)"]
-        resets: list[str] = []
+
+        # Each of these methods restores one part, or describes why that part is reset.
+        return [
+            *self._restore_totals(state),
+            *self._restore_windows(state),
+            *self._restore_groups(state),
+            *self._restore_ranking(state),
+            *self._restore_freshness(state),
+            *self._restore_retrieval(state),
+            *self._restore_earnings(state),
+        ]
+
+    def _describe_changes(self, state: Mapping[str, Any], *settings: str) -> str:
+        """Describe which of these settings differ from the saved ones, or return an empty string."""
+        saved = state["spec"]
+        return ", ".join(
+            f"{name} was {saved[name]}, is {getattr(self.spec, name)}"
+            for name in settings
+            if saved[name] != getattr(self.spec, name)
+        )
+
+    def _restore_totals(self, state: Mapping[str, Any]) -> list[str]:
         self.invalid = int(state["invalid"])
-        if difference := describe_changes("total_bins"):
-            resets.append(f"metrics in total ({difference})")
-        else:
-            self._total.load(state["total"])
-            self.served, self.shrunk = int(state.get("served", 0)), int(state.get("shrunk", 0))
-            self.unchecked = int(state.get("unchecked", 0))
-            self.running = RunningRate(state.get("running"))
-            self.repeats = DuplicateRowSketch(state.get("repeats"))
-            if (0 in old.get("ranked", ())) == self.spec.is_ranked:
-                self.frozen_sums = FrozenSums(state.get("frozen_sums"))
-        if self._windows is not None:
-            if difference := describe_changes("window_s", "lateness_s", "window_bins"):
-                resets.append(f"metrics by window ({difference})")
-            else:
-                self._windows.load(state["windows"])
-                if "at_training" in state and (own := self._ensure_training_windows()) is not None:
-                    own.load(state["at_training"])
-                if "training_ranking" in state:
-                    self._training_ranking.load(state["training_ranking"])
-        difference = describe_changes("group_capacity", "group_bins")
+        if changes := self._describe_changes(state, "total_bins"):
+            return [f"metrics in total ({changes})"]
+
+        self._total.load(state["total"])
+        self.served = int(state.get("served", 0))
+        self.shrunk = int(state.get("shrunk", 0))
+        self.unchecked = int(state.get("unchecked", 0))
+        self.running = RunningRate(state.get("running"))
+        self.repeats = DuplicateRowSketch(state.get("repeats"))
+
+        # The frozen check of a ranked label sums a different loss.
+        was_ranked = 0 in state["spec"].get("ranked", ())
+        if was_ranked == self.spec.is_ranked:
+            self.frozen_sums = FrozenSums(state.get("frozen_sums"))
+        return []
+
+    def _restore_windows(self, state: Mapping[str, Any]) -> list[str]:
+        if self._windows is None:
+            return []
+        if changes := self._describe_changes(state, "window_s", "lateness_s", "window_bins"):
+            return [f"metrics by window ({changes})"]
+
+        self._windows.load(state["windows"])
+        if "at_training" in state:
+            at_training = self._ensure_training_windows()
+            if at_training is not None:
+                at_training.load(state["at_training"])
+        if "training_ranking" in state:
+            self._training_ranking.load(state["training_ranking"])
+        return []
+
+    def _restore_groups(self, state: Mapping[str, Any]) -> list[str]:
+        resets = []
+        changes = self._describe_changes(state, "group_capacity", "group_bins")
         for name, group in self._groups.items():
             if name not in state["groups"]:
                 resets.append(f"metrics by {name} (new in group_by)")
-            elif difference:
-                resets.append(f"metrics by {name} ({difference})")
+            elif changes:
+                resets.append(f"metrics by {name} ({changes})")
             else:
                 group.load(state["groups"][name])
-        if self._ranking is not None:
-            # States of older releases have no ranking metrics.
-            if state.get("ranking") is None:
-                resets.append("metrics by impression (new)")
-            elif difference := describe_changes(
-                "impression_column", "ndcg_at", "window_s", "lateness_s"
-            ):
-                resets.append(f"metrics by impression ({difference})")
-            else:
-                self._ranking.load(state["ranking"], others=old.get("shown") == self.spec.shown)
-        # States of older releases have no click counts. Start them from zero without a message.
-        is_same = old.get("shown") == self.spec.shown
-        if self._popularity is not None and is_same and state.get("popularity") is not None:
-            self._popularity.load(state["popularity"])
-        if self._freshness is not None and state.get("freshness") is not None:
-            if difference := describe_changes("frozen_s", "window_s", "lateness_s"):
-                resets.append(f"metrics of the frozen model ({difference})")
-            else:
-                self._freshness.load(state["freshness"])
-        # States of older releases have no top-k metrics. Start them from zero without a message.
-        if self.retrieval is not None and state.get("retrieval") is not None:
-            if difference := describe_changes("top_k"):
-                resets.append(f"top-k metrics ({difference})")
-            else:
-                self.retrieval.load(state["retrieval"], windows=not describe_changes("window_s"))
-        if self.earnings is not None and "earnings" in state:
-            if state["earnings"]["label"] != self.earnings.spec.label:
-                resets.append("clicks per request (the label changed)")
-            else:
-                self.earnings.load(state)
         return resets
+
+    def _restore_ranking(self, state: Mapping[str, Any]) -> list[str]:
+        if self._ranking is None:
+            return []
+
+        resets = []
+        has_same_items = state["spec"].get("shown") == self.spec.shown
+        settings = ("impression_column", "ndcg_at", "window_s", "lateness_s")
+        # States of older releases have no ranking metrics.
+        if state.get("ranking") is None:
+            resets.append("metrics by impression (new)")
+        elif changes := self._describe_changes(state, *settings):
+            resets.append(f"metrics by impression ({changes})")
+        else:
+            self._ranking.load(state["ranking"], others=has_same_items)
+
+        # States of older releases have no click counts. Start them from zero without a message.
+        if self._popularity is not None and has_same_items and state.get("popularity") is not None:
+            self._popularity.load(state["popularity"])
+        return resets
+
+    def _restore_freshness(self, state: Mapping[str, Any]) -> list[str]:
+        if self._freshness is None or state.get("freshness") is None:
+            return []
+        if changes := self._describe_changes(state, "frozen_s", "window_s", "lateness_s"):
+            return [f"metrics of the frozen model ({changes})"]
+
+        self._freshness.load(state["freshness"])
+        return []
+
+    def _restore_retrieval(self, state: Mapping[str, Any]) -> list[str]:
+        # States of older releases have no top-k metrics. Start them from zero without a message.
+        if self.retrieval is None or state.get("retrieval") is None:
+            return []
+        if changes := self._describe_changes(state, "top_k"):
+            return [f"top-k metrics ({changes})"]
+
+        has_same_windows = state["spec"]["window_s"] == self.spec.window_s
+        self.retrieval.load(state["retrieval"], windows=has_same_windows)
+        return []
+
+    def _restore_earnings(self, state: Mapping[str, Any]) -> list[str]:
+        if self.earnings is None or "earnings" not in state:
+            return []
+        if state["earnings"]["label"] != self.earnings.spec.label:
+            return ["clicks per request (the label changed)"]
+
+        self.earnings.load(state)
+        return []
 
 
 def state_kept_after_reset(state: Mapping[str, Any]) -> dict[str, Any]:
     """Extract the popularity baseline's click counts and a loop's latest request IDs from a saved metrics state."""
-    found = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
+    kept = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
     others = {
         name: state_kept_after_reset(other) for name, other in state.get("others", {}).items()
     }
-    return {**found, "others": others} if others else found
+    return {**kept, "others": others} if others else kept

@@ -45,14 +45,14 @@ _LOW_BITS = 63
 
 
 class _Examples(NamedTuple):
-    """Scored examples as parallel arrays. `keys` identifies impressions, and `others` has baseline scores."""
+    """Scored examples as parallel arrays."""
 
-    keys: U64
-    places: I64
-    scores: F32
-    clicked: Bool
-    windows: I64
-    others: F32
+    keys: U64  # [n] the impression of each example
+    places: I64  # [n] its position in the stream
+    scores: F32  # [n]
+    clicked: Bool  # [n]
+    windows: I64  # [n] its time window number, or NO_WINDOW
+    others: F32  # [n, baselines] the baselines' scores
 
     def take(self, rows: I64 | Bool) -> _Examples:
         return _Examples(
@@ -92,9 +92,9 @@ class _Sums(NamedTuple):
     Sums that exceed an int64 are Python integers.
     """
 
-    total: I64
-    numbers: I64
-    windows: I64
+    total: I64  # [terms]
+    numbers: I64  # [windows] the window numbers, ascending
+    windows: I64  # [windows, terms]
 
     @classmethod
     def from_impressions(cls, sums: I64, windows: I64) -> _Sums:
@@ -145,12 +145,13 @@ class RankingMetrics:
         self._k = k
         self._reach = reach
         self._max_windows = windows
+
         self._seen = 0
         self._pending = _empty_examples(others)
         self._settled = _Sums.from_impressions(
             np.empty((0, self._width), np.int64), np.empty(0, np.int64)
         )
-        self._all: _Sums | None = None
+        self._all: _Sums | None = None  # the cached result of _current_sums()
         self._ideal_dcg = np.append(0.0, np.cumsum(1.0 / np.log2(np.arange(2, k + 2))))
 
     def update(
@@ -158,7 +159,8 @@ class RankingMetrics:
     ) -> None:
         """Add scored examples in stream order. Scores must be non-negative.
 
-        keys: Each example's impression key. windows: Each example's time window number, or NO_WINDOW.
+        keys: Each example's impression key.
+        windows: Each example's time window number, or NO_WINDOW.
         others: The scores of baseline models, float32[n, baselines], if known.
         """
         if others is None:
@@ -168,6 +170,8 @@ class RankingMetrics:
         self._all = None
         new = _Examples(keys, places, scores, clicked, windows, others).take(keys != NO_IMPRESSION)
         self._pending = self._pending.concat(new)
+
+        # Move the impressions that can get no more examples from the buffer to the sums.
         if len(self._pending.keys) > 2 * self._reach:
             examples, numbers, begins = self._group_by_impression()
             has_ended = self._seen - examples.places[begins[:-1]] >= self._reach
@@ -208,8 +212,9 @@ class RankingMetrics:
         if sums.dtype == object:
             high = {"high": pack_counts((sums >> _LOW_BITS).astype(np.int64).reshape(-1))}
             sums = (sums & (1 << _LOW_BITS) - 1).astype(np.int64)
+
         keys, places, scores, clicked, windows, others = self._pending
-        return {
+        state: dict[str, Any] = {
             "seen": self._seen,
             "windows": numbers.astype("<i8").tobytes(),
             "sums": [pack_counts(column) for column in sums.T[:_SUMS]],
@@ -221,16 +226,13 @@ class RankingMetrics:
                 windows.astype("<i8").tobytes(),
             ],
             **high,
-            # These are separate keys, so that older releases can read the rest.
-            **(
-                {
-                    "others": others.astype("<f4").tobytes(),
-                    "compared": [pack_counts(column) for column in sums.T[_SUMS:]],
-                }
-                if self._others
-                else {}
-            ),
         }
+
+        if self._others:
+            # These are separate keys, so that older releases can read the rest.
+            state["others"] = others.astype("<f4").tobytes()
+            state["compared"] = [pack_counts(column) for column in sums.T[_SUMS:]]
+        return state
 
     def load(self, state: Mapping[str, Any], *, others: bool = True) -> None:
         """Restore from to_dict() output, including the baselines' sums if `others`. Raises if it is invalid."""
@@ -240,6 +242,7 @@ class RankingMetrics:
         if sums.shape != (len(numbers) + 1, _SUMS):
             raise MetricsError("invalid metrics state: the sums over impressions are incomplete")
         sums = np.hstack([sums, np.zeros((len(sums), self._width - _SUMS), np.int64)])
+
         # States of older releases, and of jobs without a baseline, have no baseline scores.
         others = others and self._others > 0 and "others" in state
         if others:
@@ -249,6 +252,7 @@ class RankingMetrics:
             width = self._width if others else _SUMS
             sums = sums.astype(object)
             sums[:, :width] += high[:, :width]
+
         keys, places, scores, clicked, windows = state["pending"]
         compared = np.full((len(keys) // 8, self._others), np.nan, np.float32)
         if others:
@@ -263,6 +267,7 @@ class RankingMetrics:
         )
         if len({len(column) for column in pending}) > 1:
             raise MetricsError("invalid metrics state: an impression lacks some of its examples")
+
         self._seen = int(state["seen"])
         self._pending = pending
         self._all = None
@@ -273,9 +278,8 @@ class RankingMetrics:
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):
-                self._all = self._settled.merged_with(
-                    _Sums.from_impressions(*self._ranking_terms(*self._group_by_impression()))
-                )
+                terms, windows = self._ranking_terms(*self._group_by_impression())
+                self._all = self._settled.merged_with(_Sums.from_impressions(terms, windows))
         return self._all
 
     def _group_by_impression(self) -> tuple[_Examples, I64, I64]:
@@ -292,7 +296,8 @@ class RankingMetrics:
 
     def _ranking_terms(self, examples: _Examples, numbers: I64, begins: I64) -> tuple[I64, I64]:
         """Return the ranking metric terms of m impressions, int64[m, terms], and their time windows."""
-        # One combined key sorts faster. The bits of non-negative floats sort like their values.
+        # Sort by impression, and then by descending score. One combined key sorts faster than two, and the bits of
+        # non-negative floats sort like their values. Adding 0 turns -0.0 into 0.0.
         bits = (examples.scores + np.float32(0)).view(np.uint32)
         order = np.argsort(numbers << 32 | ~bits)
         sums = np.zeros((len(begins) - 1, _SUMS), np.int64)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -30,6 +30,17 @@ _SAMPLED = 4_096
 _NEW_ITEMS = 1_000
 # Further sources count as "other".
 _MOST_SOURCES = 16
+_MOST_NAME_CHARACTERS = 32
+# The columns of the tables of items.
+_HASH, _SHOWN_S, _WAIT_S = range(3)
+
+
+class _Catalog(NamedTuple):
+    """The catalog as an impression describes it. Of two instances, the later one is the greater."""
+
+    time_s: float
+    size: float
+    item_ttl_s: float
 
 
 class Reach:
@@ -40,8 +51,7 @@ class Reach:
     """
 
     def __init__(self) -> None:
-        # The time in seconds, the catalog size and the items' TTL of the latest impression.
-        self._latest = (-math.inf, 0.0, math.inf)
+        self._latest = _Catalog(time_s=-math.inf, size=0.0, item_ttl_s=math.inf)
         # The time of the first impression, if a log of past events precedes it.
         self._first_s = math.inf
         self._limit = 1.0
@@ -51,7 +61,7 @@ class Reach:
 
     def __bool__(self) -> bool:
         """Return whether any record had the columns."""
-        return self._latest[1] > 0
+        return self._latest.size > 0
 
     @property
     def live_since_s(self) -> float:
@@ -63,75 +73,93 @@ class Reach:
     ) -> None:
         """Count the records that have a catalog size. All records must have an event time."""
         size = numeric_column(records, CATALOG)
-        if not (is_logged := np.isfinite(size) & (size >= 1)).any():
+        is_logged = np.isfinite(size) & (size >= 1)
+        if not is_logged.any():
             return
+
         is_shown = is_logged & is_impression
         if SOURCE in records.schema.names:
-            names, codes = dictionary_encode(as_strings(records[SOURCE])[0])
-            counts = (
-                np.bincount(codes + 1, weights, len(names) + 1)[1:].tolist()
-                for weights in (is_shown, clicks * is_logged)
-            )
-            for name, shown, clicked in zip(names.to_pylist(), *counts, strict=True):
-                if name and (shown or clicked):
-                    self._add_source_counts(
-                        re.sub(r"[^a-z0-9]+", "_", name[:32].lower()), shown, clicked
-                    )
-        at_s = event_times(records, AFTER_ALL - 1)[0] / 1e6
-        last_s = at_s[is_logged].max()
-        last_size = size[is_logged & (at_s == last_s)].max()
-        latest = float(last_s), float(last_size), spec.item_ttl_s or math.inf
+            self._count_sources(records, is_shown, clicks * is_logged)
+
+        shown_s = event_times(records, AFTER_ALL - 1)[0] / 1e6
+        last_s = shown_s[is_logged].max()
+        last_size = size[is_logged & (shown_s == last_s)].max()
+        latest = _Catalog(float(last_s), float(last_size), spec.item_ttl_s or math.inf)
         self._latest = max(self._latest, latest)
         if spec.starts_from_log:
-            self._first_s = min(self._first_s, float(at_s[is_logged].min()))
+            self._first_s = min(self._first_s, float(shown_s[is_logged].min()))
+
         if spec.names_items:
             hashes, has_item = hash_column(records, ITEM)
-            rows = np.column_stack([hashes[:, 0] / 2.0**64, at_s, numeric_column(records, WAIT)])
+            rows = np.column_stack([hashes[:, 0] / 2.0**64, shown_s, numeric_column(records, WAIT)])
             rows = rows[is_shown & has_item]
-            waits = rows[np.isfinite(rows[:, 2])]
-            waits[:, 2] = waits[:, 2].clip(0)  # clocks may differ
-            self._add_shown_items(rows[:, :2], waits)
+            waits = rows[np.isfinite(rows[:, _WAIT_S])]
+            waits[:, _WAIT_S] = waits[:, _WAIT_S].clip(0)  # clocks may differ
+            self._add_shown_items(rows[:, :_WAIT_S])
+            self._add_waits(waits)
+
+    def _count_sources(self, records: pa.RecordBatch, is_shown: Bool, clicks: F64) -> None:
+        names, codes = dictionary_encode(as_strings(records[SOURCE])[0])
+        # A null has the code -1. It is counted in bin 0, which is dropped.
+        n_bins = len(names) + 1
+        shown_counts = np.bincount(codes + 1, is_shown, n_bins)[1:].tolist()
+        click_counts = np.bincount(codes + 1, clicks, n_bins)[1:].tolist()
+
+        for name, shown, clicked in zip(names.to_pylist(), shown_counts, click_counts, strict=True):
+            if name and (shown or clicked):
+                metric_name = re.sub(r"[^a-z0-9]+", "_", name[:_MOST_NAME_CHARACTERS].lower())
+                self._add_source_counts(metric_name, shown, clicked)
 
     def _add_source_counts(self, name: str, impressions: float, clicks: float) -> None:
         if name not in self._sources and len(self._sources) >= _MOST_SOURCES:
             name = "other"
-        before = self._sources.get(name, (0.0, 0.0))
-        self._sources[name] = before[0] + impressions, before[1] + clicks
+        earlier_impressions, earlier_clicks = self._sources.get(name, (0.0, 0.0))
+        self._sources[name] = earlier_impressions + impressions, earlier_clicks + clicks
 
-    def _add_shown_items(self, shown: F64, waits: F64) -> None:
-        now_s, _, ttl_s = self._latest
+    def _add_shown_items(self, shown: F64) -> None:
+        """Keep the last impression of each sampled, unexpired item. Lower the limit if the sample overflows."""
         shown = np.concatenate([self._shown, shown])
-        shown = shown[(shown[:, 0] < self._limit) & (shown[:, 1] >= now_s - ttl_s)]
-        shown = _first_row_per_item(shown[np.argsort(-shown[:, 1])])
+        is_sampled = shown[:, _HASH] < self._limit
+        is_unexpired = shown[:, _SHOWN_S] >= self._latest.time_s - self._latest.item_ttl_s
+        shown = shown[is_sampled & is_unexpired]
+
+        shown = _first_row_per_item(shown[np.argsort(-shown[:, _SHOWN_S])])
         if len(shown) > _SAMPLED:
-            self._limit = float(shown[_SAMPLED, 0])
+            self._limit = float(shown[_SAMPLED, _HASH])
         self._shown = shown[:_SAMPLED]
+
+    def _add_waits(self, waits: F64) -> None:
+        """Keep the first impression of each of the latest new items."""
         waits = np.concatenate([self._waits, waits])
-        waits = _first_row_per_item(waits[np.lexsort((waits[:, 2], waits[:, 1]))])
-        self._waits = waits[np.argsort(waits[:, 1], kind="stable")[-_NEW_ITEMS:]]
+        waits = _first_row_per_item(waits[np.lexsort((waits[:, _WAIT_S], waits[:, _SHOWN_S]))])
+        self._waits = waits[np.argsort(waits[:, _SHOWN_S], kind="stable")[-_NEW_ITEMS:]]
 
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics as loop_NAME. There are none unless records had the columns."""
         if not self:
             return {}
-        size = self._latest[1]
+
+        size = self._latest.size
         shown = len(self._shown) / self._limit
-        waits = self._waits[:, 2]
-        waits = waits[self._waits[:, 1] - waits >= self.live_since_s]
-        found: dict[str, float | None] = {"loop_catalog_items": size}
-        found["loop_coverage"] = min(shown / size, 1.0) if shown else None
+        listed_s = self._waits[:, _SHOWN_S] - self._waits[:, _WAIT_S]
+        waits = self._waits[listed_s >= self.live_since_s, _WAIT_S]
+
+        metrics: dict[str, float | None] = {"loop_catalog_items": size}
+        metrics["loop_coverage"] = min(shown / size, 1.0) if shown else None
         for percent in (50, 90):
             wait_s = float(np.percentile(waits, percent)) if len(waits) else None
-            found[f"loop_new_item_wait_p{percent}_s"] = wait_s
+            metrics[f"loop_new_item_wait_p{percent}_s"] = wait_s
         for name, (impressions, clicks) in sorted(self._sources.items()):
-            found[f"loop_impressions_from_{name}"] = impressions
-            found[f"loop_clicks_from_{name}"] = clicks
-        return found
+            metrics[f"loop_impressions_from_{name}"] = impressions
+            metrics[f"loop_clicks_from_{name}"] = clicks
+        return metrics
 
     def merge(self, other: Reach) -> None:
-        self._latest, self._limit = max(self._latest, other._latest), min(self._limit, other._limit)
+        self._latest = max(self._latest, other._latest)
+        self._limit = min(self._limit, other._limit)
         self._first_s = min(self._first_s, other._first_s)
-        self._add_shown_items(other._shown, other._waits)
+        self._add_shown_items(other._shown)
+        self._add_waits(other._waits)
         for name, counts in other._sources.items():
             self._add_source_counts(name, *counts)
 
@@ -148,7 +176,8 @@ class Reach:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
         at_s, size, ttl_s = map(float, state["latest"])
-        self._latest, self._limit = (at_s, size, ttl_s), float(state["limit"])
+        self._latest = _Catalog(at_s, size, ttl_s)
+        self._limit = float(state["limit"])
         self._first_s = float(state.get("first_s", math.inf))
         self._shown = np.frombuffer(state["shown"]).reshape(-1, 2)
         self._waits = np.frombuffer(state["waits"]).reshape(-1, 3)
@@ -158,8 +187,8 @@ class Reach:
 
 def _first_row_per_item(rows: F64) -> F64:
     """Return the first row of each hash, ordered by hash."""
-    found: F64 = rows[np.unique(rows[:, 0], return_index=True)[1]]
-    return found
+    _, first_rows = np.unique(rows[:, _HASH], return_index=True)
+    return rows[first_rows]
 
 
 def numeric_column(records: pa.RecordBatch, name: str) -> F64:

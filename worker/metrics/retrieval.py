@@ -64,6 +64,7 @@ class _Sums(NamedTuple):
 
 
 _WIDTH = len(_Sums._fields)
+_REQUESTS = _Sums._fields.index("requests")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +92,9 @@ class RetrievalSummary:
         pairs = {
             "hr": (self.hit_rate, self.popular_hit_rate),
             "retrieval_ndcg": (self.ndcg, self.popular_ndcg),
-            **({"coverage": (self.coverage, self.popular_coverage)} if coverage else {}),
         }
+        if coverage:
+            pairs["coverage"] = (self.coverage, self.popular_coverage)
         return {
             f"{name}@{self.k}{suffix}": value
             for name, pair in pairs.items()
@@ -134,28 +136,33 @@ class RetrievalMetrics:
             return
         self._distinct["top"].add(sample.top[sample.top != 0])
         self._distinct["popular"].add(sample.popular[sample.popular != 0])
-        own, popular = (
-            (top == sample.wanted[:, None]) @ self._gains for top in (sample.top, sample.popular)
-        )
-        self._total += _batch_sums(own, popular, sample.weight)
+
+        # A request's gain is the discount at the rank of the wanted item, or 0 for a miss.
+        gains = (sample.top == sample.wanted[:, None]) @ self._gains
+        popular_gains = (sample.popular == sample.wanted[:, None]) @ self._gains
+        self._total += _batch_sums(gains, popular_gains, sample.weight)
         if self._window_us is None:
             return
+
         numbers = event_ts_us[sample.rows] // self._window_us
         for number in set(numbers.tolist()):
             rows = numbers == number
-            self._add_to_window(number, _batch_sums(own[rows], popular[rows], sample.weight))
+            self._add_to_window(
+                number, _batch_sums(gains[rows], popular_gains[rows], sample.weight)
+            )
         self._drop_old_windows()
 
     def total(self) -> RetrievalSummary:
         """Return the metrics of all requests."""
-        found = self._build_summary([self._total])
-        if not found.requests:
-            return found
+        summary = self._build_summary([self._total])
+        if not summary.requests:
+            return summary
+
         items, top, popular = self._distinct.values()
         # A restored model can recommend items that no counted event had.
         known = max(items.union(top).union(popular).estimate(), 1.0)
         return replace(
-            found,
+            summary,
             coverage=min(top.estimate() / known, 1.0),
             popular_coverage=min(popular.estimate() / known, 1.0),
         )
@@ -171,20 +178,20 @@ class RetrievalMetrics:
         first = len(numbers)
         while first and requests < _LEAST_RECENT:
             first -= 1
-            requests += self._windows[numbers[first]][0]
+            requests += self._windows[numbers[first]][_REQUESTS]
         return self._build_summary(self._windows[number] for number in numbers[first:])
 
     def second_half_summary(self) -> RetrievalSummary | None:
         """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
-        found = []
+        windows = []
         events = 0.0
         total = _Sums(*self._total)
         for number in sorted(self._windows, reverse=True):
             if events >= total.events / 2:
                 break
-            found.append(self._windows[number])
-            events += _Sums(*found[-1]).events
-        latest = self._build_summary(found)
+            windows.append(self._windows[number])
+            events += _Sums(*windows[-1]).events
+        latest = self._build_summary(windows)
         return latest if 0 < latest.requests < total.requests else None
 
     def windows(self, least: float = 1) -> list[RetrievalWindow]:
@@ -196,9 +203,10 @@ class RetrievalMetrics:
                 groups.append([])
                 requests = 0
             groups[-1].append(number)
-            requests += self._windows[number][0]
+            requests += self._windows[number][_REQUESTS]
         if requests < least and len(groups) > 1:
             groups[-2:] = [groups[-2] + groups[-1]]
+
         length_us = self._window_us or 0
         return [
             RetrievalWindow(
@@ -249,40 +257,55 @@ class RetrievalMetrics:
         sums = _Sums(*sum(parts, np.zeros(_WIDTH)).tolist())
         if not sums.events > 0:
             return RetrievalSummary(self.k)
-        own = sums.hits / sums.events
+
+        hit_rate = sums.hits / sums.events
         popular = sums.popular_hits / sums.events
-        # Few batches say little about their variance, so that of independent requests is the minimum.
+
+        # Few batches say little about their variance, so that of independent requests is the minimum. It uses the
+        # effective sample size (Kish), and a rate with two more hits and two more misses (Agresti and Coull).
         size = sums.events**2 / sums.squared_weights
-        smoothed = (own * size + 2) / (size + 4)
+        smoothed = (hit_rate * size + 2) / (size + 4)
 
         def margin(mean: float, products: float, squares: float, least: float) -> float:
+            # This expands the sum over the batches of (x - mean * events)^2, where x is h or d (see _Sums).
             spread = squares - 2 * mean * products + mean * mean * sums.batch_ee
             return _Z * math.sqrt(max(spread / sums.events**2, least / size))
 
-        apart = own - popular
+        difference = hit_rate - popular
         return RetrievalSummary(
             k=self.k,
             requests=round(sums.requests),
             events=sums.events,
-            hit_rate=own,
+            hit_rate=hit_rate,
             ndcg=sums.gains / sums.events,
             popular_hit_rate=popular,
             popular_ndcg=sums.popular_gains / sums.events,
-            margin=margin(own, sums.batch_eh, sums.batch_hh, smoothed * (1 - smoothed)),
-            difference_margin=margin(apart, sums.batch_ed, sums.batch_dd, abs(apart) + 1 / size),
+            margin=margin(hit_rate, sums.batch_eh, sums.batch_hh, smoothed * (1 - smoothed)),
+            difference_margin=margin(
+                difference, sums.batch_ed, sums.batch_dd, abs(difference) + 1 / size
+            ),
         )
 
 
-def _batch_sums(own: F64, popular: F64, weight: float) -> F64:
+def _batch_sums(gains: F64, popular: F64, weight: float) -> F64:
     """Return the _Sums of one batch, given each request's discounted gain for the model and the baseline."""
-    events = weight * len(own)
-    hits = weight * np.count_nonzero(own)
-    popular_hits = weight * np.count_nonzero(popular)
-    apart = hits - popular_hits
-    return np.array(
-        [
-            *(len(own), events, weight * events),
-            *(hits, weight * own.sum(), popular_hits, weight * popular.sum()),
-            *(events * events, events * hits, hits * hits, events * apart, apart * apart),
-        ]
+    events = weight * len(gains)
+    hits = weight * int(np.count_nonzero(gains))
+    popular_hits = weight * int(np.count_nonzero(popular))
+    difference = hits - popular_hits
+
+    sums = _Sums(
+        requests=len(gains),
+        events=events,
+        squared_weights=weight * events,
+        hits=hits,
+        gains=weight * gains.sum(),
+        popular_hits=popular_hits,
+        popular_gains=weight * popular.sum(),
+        batch_ee=events * events,
+        batch_eh=events * hits,
+        batch_hh=hits * hits,
+        batch_ed=events * difference,
+        batch_dd=difference * difference,
     )
+    return np.array(sums)

@@ -10,6 +10,42 @@ from trilith.worker.kernels.scores import add_running_rate
 
 # With fewer examples, the labels may be in order by chance.
 _LEAST_EXAMPLES = 50
+# The half-width of a 95 % interval, in standard errors.
+_Z = 1.96
+# A shift of the last labels by up to this many standard errors counts as noise.
+_NOISE_ERRORS = 3
+# Adding this number prevents a division by zero.
+_TINY = 1e-300
+
+
+class _MovingAverage(NamedTuple):
+    """The state of one moving average of the labels, in the order in which add_running_rate() keeps it."""
+
+    weight: float
+    label_sum: float
+    offset: float  # from the mean of all labels
+    # products / squares is the least-squares slope of the next label on the offset.
+    products: float
+    squares: float
+
+
+class _Sums(NamedTuple):
+    """The sums that add_running_rate() keeps, in its order. Losses and errors are weighted."""
+
+    examples: float
+    weight: float
+    squared_weights: float
+    baseline_loss: float
+    model_loss: float
+    squared_gains: float  # a gain is the baseline's loss minus the model's
+    baseline_squared_errors: float
+    squared_deviations: float  # from the mean label
+
+
+# The number of examples that each moving average spans.
+_HORIZONS = (1, 8, 64, 512, math.inf)
+_STATE_SIZE = len(_HORIZONS) * len(_MovingAverage._fields)
+_SAVED_SIZE = _STATE_SIZE + len(_Sums._fields)
 
 
 class MeanLosses(NamedTuple):
@@ -22,44 +58,64 @@ class MeanLosses(NamedTuple):
 
 
 class RunningRate:
-    """The baseline's state and sums, which do not depend on the batching.
-
-    The sums are the number of examples, and then the weighted sums of: 1, the weight, the baseline's loss, the
-    model's loss, their weighted squared difference, and the squared errors of the baseline and of the mean.
-    """
+    """The baseline's moving averages and sums, which do not depend on the batching."""
 
     def __init__(self, saved: bytes | None = None) -> None:
-        values = np.zeros(33) if saved is None else np.frombuffer(saved).reshape(33).copy()
-        self._state = values[:25]
-        self._sums = values[25:]
+        values = np.zeros(_SAVED_SIZE)
+        if saved is not None:
+            values[:] = np.frombuffer(saved).reshape(_SAVED_SIZE)
+        self._state = values[:_STATE_SIZE]
+        self._sums = values[_STATE_SIZE:]
 
     def add(self, predictions: F32, labels: F32, weights: F32, slates: I64, binary: bool) -> None:
         """Add valid examples with positive weights, in stream order. All arrays have shape [n]."""
         p, y, w = (array.astype(np.float64) for array in (predictions, labels, weights))
         add_running_rate(p, y, w, slates.astype(np.int64), int(binary), self._state, self._sums)
 
+    def _moving_average(self, horizon: float, *, plus: float = 0.0) -> _MovingAverage:
+        """Return the state of the average over `horizon` examples, with `plus` added to each field."""
+        rows = self._state.reshape(len(_HORIZONS), -1)
+        return _MovingAverage(*(rows[_HORIZONS.index(horizon)] + plus))
+
     def mean_label(self) -> float:
-        return float(self._state[21] / (self._state[20] or 1))
+        overall = self._moving_average(math.inf)
+        return float(overall.label_sum / (overall.weight or 1))
 
     def final_shift(self, mean: float) -> float:
         """Return how far the last 64 or 512 labels lie from `mean`, times the share of such offsets that persists."""
-        # The state has one row for each horizon. products / squares is the slope of the next label on the offset.
-        weights, totals, _, products, squares = self._state.reshape(5, 5)[2:4].T + 1e-300
-        offsets = np.abs(totals / weights - mean)
-        # Ignore up to three standard errors. The effective sample of a moving average is twice its horizon.
-        noise = 3 * np.sqrt(self._sums[7] / (self._sums[1] or 1) / np.array([128, 1_024]))
-        return float(np.max((products / squares).clip(0, 1) * offsets * (offsets > noise)))
+        sums = _Sums(*self._sums.tolist())
+        variance = sums.squared_deviations / (sums.weight or 1)
+
+        shifts = []
+        for horizon in (64, 512):
+            average = self._moving_average(horizon, plus=_TINY)
+            offset = abs(average.label_sum / average.weight - mean)
+            persisting_share = np.clip(average.products / average.squares, 0, 1)
+            # The effective sample of a moving average is twice its horizon.
+            noise = _NOISE_ERRORS * np.sqrt(variance / (2 * horizon))
+            shifts.append(persisting_share * offset if offset > noise else 0.0)
+        return float(np.max(shifts))
 
     def losses(self) -> MeanLosses:
-        n, weight, _, loss, own, squares = self._sums[:6].tolist()
-        spread = math.sqrt(max(squares - (loss - own) ** 2 / (n + 1), 0.0))
-        weight = weight or 1
-        return MeanLosses(int(n), own / weight, loss / weight, 1.96 * spread / weight)
+        sums = _Sums(*self._sums.tolist())
+        gain = sums.baseline_loss - sums.model_loss
+        gain_variance = max(sums.squared_gains - gain**2 / (sums.examples + 1), 0.0)
+        weight = sums.weight or 1
+        return MeanLosses(
+            examples=int(sums.examples),
+            model=sums.model_loss / weight,
+            baseline=sums.baseline_loss / weight,
+            margin=_Z * math.sqrt(gain_variance) / weight,
+        )
 
     def explained_variance(self) -> float:
         """Return the share of the labels' variance that their order explains."""
-        _, weight, squares, *_, error, variance = self._sums.tolist()
-        return 1 - error / variance if variance and weight**2 >= _LEAST_EXAMPLES * squares else 0.0
+        sums = _Sums(*self._sums.tolist())
+        # The effective number of examples is weight^2 / squared_weights.
+        has_enough_examples = sums.weight**2 >= _LEAST_EXAMPLES * sums.squared_weights
+        if not sums.squared_deviations or not has_enough_examples:
+            return 0.0
+        return 1 - sums.baseline_squared_errors / sums.squared_deviations
 
     def merge(self, other: Self) -> None:
         self._state += other._state

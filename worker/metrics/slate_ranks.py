@@ -12,12 +12,18 @@ def slate_ranks(scores: F32, slates: I64) -> F32:
     """Return each score's rank in its slate, between 0 and 1. It is NaN for an unknown or a slate's only score."""
     slates = renumber_slates(slates)
     is_known = ~np.isnan(scores)
-    lowest = slates * len(scores)
-    keys = lowest + np.unique(scores, return_inverse=True)[1]
-    search = np.sort(keys).searchsorted
     sizes = np.bincount(slates, is_known)[slates]
-    below = (search(keys) + search(keys, "right")) / 2 - search(lowest)
-    return (below / np.where(is_known & (sizes > 1), sizes, np.nan)).astype(np.float32)
+
+    # Give each slate its own range of keys, so that one sort orders the examples by slate and then by score.
+    _, score_order = np.unique(scores, return_inverse=True)
+    lowest_keys = slates * len(scores)
+    keys = lowest_keys + score_order
+    sorted_keys = np.sort(keys)
+
+    # Tied scores share the middle of their positions.
+    positions = (sorted_keys.searchsorted(keys) + sorted_keys.searchsorted(keys, "right")) / 2
+    ranks = positions - sorted_keys.searchsorted(lowest_keys)
+    return (ranks / np.where(is_known & (sizes > 1), sizes, np.nan)).astype(np.float32)
 
 
 def is_relevant(labels: F32, slates: I64) -> Bool:
@@ -30,16 +36,22 @@ def ranking_errors(scores: F32, labels: F32, slates: I64) -> F64:
     is_known = ~np.isnan(scores + labels)
     ranks = slate_ranks(np.where(is_known, scores, np.nan), slates)
     relevant = is_relevant(np.where(is_known, labels, np.nan), slates)
-    high, low = (_slate_means(ranks, slates, rows) for rows in (relevant, is_known & ~relevant))
-    return np.where(is_known, (0.5 + low - high).clip(0, 1), np.nan)
+
+    # AUC = 0.5 + the mean rank of the relevant examples - the mean rank of the others.
+    relevant_rank = _slate_means(ranks, slates, relevant)
+    other_rank = _slate_means(ranks, slates, is_known & ~relevant)
+    return np.where(is_known, (0.5 + other_rank - relevant_rank).clip(0, 1), np.nan)
 
 
 def _slate_means(values: F32, slates: I64, is_counted: Bool) -> F64:
+    """Return, for each example, the mean of the counted values in its slate, or NaN if there are none."""
     slates = renumber_slates(slates)
-    sums, counts = (np.bincount(slates, np.where(is_counted, x, 0)) for x in (values, 1))
+    sums = np.bincount(slates, np.where(is_counted, values, 0))
+    counts = np.bincount(slates, is_counted)
     return (sums / np.where(counts, counts, np.nan))[slates]
 
 
 def renumber_slates(slates: I64) -> I64:
+    """Number the slates from 0. If each example is alone in its slate, all get the number 0."""
     distinct, numbers = np.unique(slates, return_inverse=True)
-    return numbers * (len(distinct) < len(slates))
+    return numbers if len(distinct) < len(slates) else np.zeros_like(numbers)

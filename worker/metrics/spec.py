@@ -7,6 +7,19 @@ from typing import Any, Literal, NamedTuple, Self
 from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
 
+# These settings do not change the saved sums, so they are not saved. Code that needs them reads the job's own spec.
+_UNSAVED = ("expects_repeats", "ranks_by_value", "takes_initial_bias", "checks_frozen", "unordered")
+# Older releases do not know these settings, so they are saved only if they differ from these defaults.
+_UNSAVED_DEFAULTS = {
+    "of_numbers": False,
+    "heads": (),
+    "shown": None,
+    "top_k": None,
+    "has_labels": True,
+    "loop": None,
+    "ranked": (),
+}
+
 
 class LoopLabel(NamedTuple):
     """The settings for summing the observed values of one label, such as revenue, in a closed loop.
@@ -182,38 +195,38 @@ class MetricsSpec(MetricsSection):
     def __post_init__(self) -> None:
         MetricsSection.__post_init__(self)
         for name in (
-            *("keep_windows", "group_capacity", "ndcg_at"),
-            *("total_bins", "window_bins", "group_bins"),
+            "keep_windows",
+            "group_capacity",
+            "ndcg_at",
+            "total_bins",
+            "window_bins",
+            "group_bins",
         ):
             if getattr(self, name) < 1:
                 raise MetricsError(f"{name} must be 1 or more")
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
-        found = asdict(self)
-        # These settings do not change the saved sums, so leave them out. Code that needs them reads the job's own spec.
-        del found["expects_repeats"], found["ranks_by_value"], found["takes_initial_bias"]
-        del found["checks_frozen"], found["unordered"]
-        # Leave out defaults that older releases do not know.
-        for name, default in (
-            *(("of_numbers", False), ("heads", ()), ("shown", None)),
-            *(("top_k", None), ("has_labels", True), ("loop", None), ("ranked", ())),
-        ):
-            if found[name] == default:
-                del found[name]
+        settings = asdict(self)
+        for name in _UNSAVED:
+            del settings[name]
+        for name, default in _UNSAVED_DEFAULTS.items():
+            if settings[name] == default:
+                del settings[name]
+
         if self.loop is not None:
             # Save only the first five fields of LoopSpec, because older releases reject more. Merging saved metrics
             # also needs item_ttl_s, but worker.metrics.reach saves its own copy of that field.
-            found["loop"] = self.loop[:5]
-        return {**found, "group_by": [*self.group_by]}
+            settings["loop"] = self.loop[:5]
+        return {**settings, "group_by": [*self.group_by]}
 
     @classmethod
-    def from_dict(cls, found: Mapping[str, Any]) -> Self:
+    def from_dict(cls, settings: Mapping[str, Any]) -> Self:
         """Create the settings from to_dict() output. Raises TypeError, KeyError or MetricsError if invalid."""
-        heads = tuple((str(name), bool(numbers)) for name, numbers in found.get("heads", ()))
-        loop = LoopSpec(*found["loop"]) if "loop" in found else None
-        tuples = {name: tuple(found.get(name, ())) for name in ("group_by", "ranked")}
-        return cls(**{**found, **tuples, "heads": heads, "loop": loop})
+        heads = tuple((str(name), bool(numbers)) for name, numbers in settings.get("heads", ()))
+        loop = LoopSpec(*settings["loop"]) if "loop" in settings else None
+        tuples = {name: tuple(settings.get(name, ())) for name in ("group_by", "ranked")}
+        return cls(**{**settings, **tuples, "heads": heads, "loop": loop})
 
     def without_labels(self) -> Self:
         """Return the settings of a model that has only top-k metrics."""

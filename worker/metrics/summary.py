@@ -72,10 +72,10 @@ class MetricSummary:
         return (self.errors.rmse / baseline) ** 2 if baseline else None
 
     def to_dict(self) -> dict[str, int | float | None]:
-        found = asdict(self)
-        del found["errors"]
+        metrics = asdict(self)
+        del metrics["errors"]
         if self.errors is None or self.click_rate is None:
-            return found
+            return metrics
         return {
             "examples": self.examples,
             "weight": self.weight,
@@ -172,12 +172,14 @@ def summarize(
             weight=0.0,
             positive_weight=0.0,
         )
+
     weight, positive_weight = weights or (float(examples), float(positives))
     rate = positive_weight / weight
     log_loss = loss_sum / weight
     entropy = 0.0
     if 0 < positive_weight < weight:
         entropy = -(rate * math.log(rate) + (1.0 - rate) * math.log1p(-rate))
+
     return MetricSummary(
         examples=examples,
         positives=positives,
@@ -203,6 +205,7 @@ def summarize_numbers(
     )
     if not examples:
         return nothing
+
     return replace(
         nothing,
         examples=examples,
@@ -221,32 +224,46 @@ def combine_summaries(parts: Sequence[MetricSummary]) -> MetricSummary:
     The AUC is the mean of the parts, weighted by their positive-negative pairs. It ignores pairs across
     parts, so its error is unknown.
     """
-    numbers = [(part.weight, part.errors) for part in parts if part.errors is not None]
-    examples = sum(part.examples for part in parts)
-    if numbers:
-        weight = math.fsum(part_weight for part_weight, _ in numbers)
-        means = (
-            math.fsum(part_weight * getattr(errors, field.name) for part_weight, errors in numbers)
-            / weight
-            for field in fields(NumberErrors)
-        )
-        labels = math.fsum(part.positive_weight for part in parts)
-        predictions = math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts)
-        return summarize_numbers(examples, weight, labels, predictions, NumberErrors(*means))
-    positives = sum(part.positives for part in parts)
-    known = [
+    if any(part.errors is not None for part in parts):
+        return _combine_regression_summaries(parts)
+
+    return summarize(
+        examples=sum(part.examples for part in parts),
+        positives=sum(part.positives for part in parts),
+        loss_sum=math.fsum((part.log_loss or 0.0) * part.weight for part in parts),
+        prediction_sum=_prediction_sum(parts),
+        auc=_mean_auc(parts),
+        auc_error=None,
+        weights=(sum(part.weight for part in parts), sum(part.positive_weight for part in parts)),
+    )
+
+
+def _combine_regression_summaries(parts: Sequence[MetricSummary]) -> MetricSummary:
+    measured = [part for part in parts if part.errors is not None]
+    weight = math.fsum(part.weight for part in measured)
+    mean_errors = {}
+    for field in fields(NumberErrors):
+        total = math.fsum(part.weight * getattr(part.errors, field.name) for part in measured)
+        mean_errors[field.name] = total / weight
+
+    return summarize_numbers(
+        examples=sum(part.examples for part in parts),
+        weight=weight,
+        labels=math.fsum(part.positive_weight for part in parts),
+        predictions=_prediction_sum(parts),
+        errors=NumberErrors(**mean_errors),
+    )
+
+
+def _prediction_sum(parts: Sequence[MetricSummary]) -> float:
+    return math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts)
+
+
+def _mean_auc(parts: Sequence[MetricSummary]) -> float | None:
+    aucs_and_pairs = [
         (part.auc, part.positive_weight * (part.weight - part.positive_weight))
         for part in parts
         if part.auc is not None
     ]
-    pairs = sum(count for _, count in known)
-    auc = sum(value * count for value, count in known) / pairs if pairs else None
-    return summarize(
-        examples=examples,
-        positives=positives,
-        loss_sum=math.fsum((part.log_loss or 0.0) * part.weight for part in parts),
-        prediction_sum=math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts),
-        auc=auc,
-        auc_error=None,
-        weights=(sum(part.weight for part in parts), sum(part.positive_weight for part in parts)),
-    )
+    all_pairs = sum(pairs for _, pairs in aucs_and_pairs)
+    return sum(auc * pairs for auc, pairs in aucs_and_pairs) / all_pairs if all_pairs else None

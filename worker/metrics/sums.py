@@ -30,6 +30,7 @@ _SUM_BITS = 30
 _CARRY_FROM = float(1 << 61)
 # Weights are whole multiples of 2^-16, for the same reason. An int64 holds the sum of 1e14.
 WEIGHT_ONE = 1 << 16
+# The integer widths of pack_counts(), in bytes.
 _SIZES = (1, 2, 4, 8)
 _NONE: I64 = np.empty(0, np.int64)
 
@@ -79,9 +80,11 @@ class SettledSums(NamedTuple):
 
     def merged_with(self, other: SettledSums) -> SettledSums:
         """Return the combined sums of two groups of examples. The AUC is approximated by a weighted mean."""
-        for sums, rest in ((self, other), (other, self)):
-            if not rest.examples:
-                return sums
+        if not other.examples:
+            return self
+        if not self.examples:
+            return other
+
         return SettledSums(
             examples=self.examples + other.examples,
             positives=self.positives + other.positives,
@@ -116,7 +119,8 @@ class ScoreSums:
         self._predictions: I64 = np.zeros(n_rows, np.int64)
         # Indexed by row, label (0 or 1) and bin.
         self._histogram: I64 = np.zeros((n_rows, 2, n_bins), np.int64)
-        # int64[3, n_rows], see add_scores. None while the sums are unweighted.
+        # int64[3, n_rows]: the whole parts of the losses and of the predictions, and the number of positives, which a
+        # weighted histogram does not show. None while the sums are unweighted.
         self._weighted: I64 | None = None
 
     def add(
@@ -130,6 +134,7 @@ class ScoreSums:
             self.enable_weights()
         elif self._weighted is not None:
             weights = np.full(len(logits), WEIGHT_ONE)
+
         add_scores(
             np.ascontiguousarray(logits),
             labels,
@@ -177,6 +182,7 @@ class ScoreSums:
         error: float | None = 0.0
         if auc is None:
             auc, error = binned_auc(negatives, positives)
+
         examples = int(self.examples[row])
         positive = int(positives.sum())
         losses = int(self._losses[row])
@@ -184,6 +190,7 @@ class ScoreSums:
         if self._weighted is None:
             weights = examples * WEIGHT_ONE, positive * WEIGHT_ONE
             return SettledSums(examples, positive, losses, predictions, auc, error, *weights)
+
         weights = int(negatives.sum()) + positive, positive
         whole_losses, whole_predictions, positive = self._weighted[:, row].tolist()
         losses += whole_losses << _SUM_BITS
@@ -197,6 +204,8 @@ class ScoreSums:
                 f"cannot merge histograms of {self.n_bins} and {other.n_bins} bins; use the same "
                 "MetricsSpec"
             )
+
+        # If either side is weighted, both must be.
         if other._weighted is not None:
             self.enable_weights()
         elif self._weighted is not None:
@@ -204,11 +213,13 @@ class ScoreSums:
             weighted.enable_weights()
             self.add_rows(weighted, rows, into)
             return
+
         if self._weighted is not None and other._weighted is not None:
             np.add.at(self._weighted.T, into, other._weighted.T[rows])
         np.add.at(self.examples, into, other.examples[rows])
         np.add.at(self._losses, into, other._losses[rows])
         np.add.at(self._predictions, into, other._predictions[rows])
+
         if len(into) == 1:
             self._histogram[into[0]] += other._histogram[rows[0]]
         elif len(np.unique(into)) == len(into):
@@ -255,13 +266,15 @@ class ScoreSums:
                 raise MetricsError(
                     "invalid metrics state: it has more sums than these settings allow"
                 )
-            for mine, values in zip(
+
+            for target, values in zip(
                 (self.examples, self._losses, self._predictions), sums, strict=True
             ):
-                mine[:] = 0
-                mine[:n_rows] = values
+                target[:] = 0
+                target[:n_rows] = values
             self._histogram[:] = 0
             self._histogram.reshape(-1)[filled] = counts
+
             self._weighted = None
             if "weighted" in state:
                 self._weighted = np.zeros((3, len(self.examples)), np.int64)

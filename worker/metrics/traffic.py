@@ -19,13 +19,24 @@ GROUPS = 20
 _T = 2.093
 # The exclusive upper ends of the position bins, apart from the last bin.
 DEPTHS = (1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 15, 20, 25, 30, 40, 50, 75, 100)
-# The rows of Traffic.sums. The first three have requests by group: those that a draw gave to the policy, those
-# that it gave a random slate, and those without a draw. EXPLORED repeats the requests that explored.
-# POSITIONS has the impressions of requests without a slate, by position bin.
-POLICY, RANDOM, UNASSIGNED, EXPLORED, POSITIONS = range(5)
+# The first axis of Traffic.sums.
+COUNTS, CLICKS = range(2)
+# The second axis. Its first ARMS rows divide the requests among them, and have one column per group.
+POLICY = 0  # a draw gave the request to the policy
+RANDOM = 1  # a draw gave it a random slate
+UNASSIGNED = 2  # there was no draw
+ARMS = 3
+EXPLORED = 3  # the requests that explored, which are also counted in their arm
+POSITIONS = 4  # the impressions of requests without a slate, with one column per position bin
 SHAPE = (2, 5, GROUPS)
 # With fewer requests on either side, the interval of the lift is unreliable.
 _LEAST_REQUESTS = 40
+# It is also unreliable if random slates earned something in fewer groups.
+_LEAST_EARNING_GROUPS = GROUPS / 4
+# The upper 97.5% limit of a Poisson mean, if the observed count is zero.
+_POISSON_LIMIT_OF_ZERO = 3.7
+# This limit keeps exp() finite.
+_MOST_LOG_MARGIN = 20
 
 
 class Lift(NamedTuple):
@@ -39,9 +50,9 @@ class Lift(NamedTuple):
 class Traffic(NamedTuple):
     """The counts of some requests. Immutable.
 
-    sums: float64[SHAPE], with the counts in sums[0] and their clicks in sums[1].
+    sums: float64[SHAPE], with the counts in sums[COUNTS] and their clicks in sums[CLICKS].
     items, firsts: The IDs of the items that the policy ranked first, and how often. Rare items may be missing.
-    labels: If the job has several labels, each one's requests and sums, in the layout of sums[:, :EXPLORED].
+    labels: If the job has several labels, each one's requests and sums, in the layout of sums[:, :ARMS].
     """
 
     sums: F64 = np.zeros(SHAPE)
@@ -56,16 +67,16 @@ class Traffic(NamedTuple):
 
     @property
     def requests(self) -> int:
-        return int(self.sums[0, :EXPLORED].sum())
+        return int(self.sums[COUNTS, :ARMS].sum())
 
     @property
     def ranked_requests(self) -> int:
         """The number of requests that did not get a random slate."""
-        return self.requests - int(self.sums[0, RANDOM].sum())
+        return self.requests - int(self.sums[COUNTS, RANDOM].sum())
 
     @property
     def clicks(self) -> float:
-        return float(self.sums[1, :EXPLORED].sum())
+        return float(self.sums[CLICKS, :ARMS].sum())
 
     @property
     def clicks_per_request(self) -> float | None:
@@ -84,18 +95,22 @@ class Traffic(NamedTuple):
     @property
     def lift(self) -> Lift | None:
         """The lift by the delta method on its logarithm, or None if there is too little random traffic."""
-        requests, clicks = self.sums[:, :UNASSIGNED]
+        requests, clicks = self.sums[:, :UNASSIGNED]  # each is [(POLICY, RANDOM), group]
         n = requests.sum(axis=1)
         total = clicks.sum(axis=1)
-        has_clicks = np.count_nonzero(clicks[RANDOM] > 0) >= GROUPS / 4 and total[RANDOM] > 0
+        earning_groups = np.count_nonzero(clicks[RANDOM] > 0)
+        has_clicks = earning_groups >= _LEAST_EARNING_GROUPS and total[RANDOM] > 0
         if n.min() < _LEAST_REQUESTS or not has_clicks or total[POLICY] < 0:
             return None
+
         rates = total / n
         if not total[POLICY]:
-            # 3.7 is the upper 97.5% limit for a Poisson count of zero.
-            return Lift(-1.0, -1.0, float(3.7 / n[POLICY] / rates[RANDOM]) - 1)
-        errors = (clicks - rates[:, None] * requests) / total[:, None]
-        factor = math.exp(min(_T * math.sqrt((errors**2).sum() * GROUPS / (GROUPS - 1)), 20))
+            highest_ratio = float(_POISSON_LIMIT_OF_ZERO / n[POLICY] / rates[RANDOM])
+            return Lift(value=-1.0, low=-1.0, high=highest_ratio - 1)
+
+        # The error of the logarithm of a rate is the rate's relative error.
+        relative_errors = (clicks - rates[:, None] * requests) / total[:, None]
+        factor = math.exp(min(_margin(relative_errors), _MOST_LOG_MARGIN))
         ratio = float(rates[POLICY] / rates[RANDOM])
         return Lift(ratio - 1, ratio / factor - 1, ratio * factor - 1)
 
@@ -103,21 +118,26 @@ class Traffic(NamedTuple):
         """Return the lift of the weighted labels. A value can be negative, so the gain is relative to its size."""
         if not weights.keys() <= self.labels.keys():
             return None
+
         requests, values = weighted_sums(self.labels, weights)[:, :UNASSIGNED]
         n = requests.sum(axis=1)
         total = values.sum(axis=1)
-        if (
-            n.min() < _LEAST_REQUESTS
-            or np.count_nonzero(values[RANDOM]) < GROUPS / 4
-            or not total[RANDOM]
-        ):
+        earning_groups = np.count_nonzero(values[RANDOM])
+        has_value = earning_groups >= _LEAST_EARNING_GROUPS and total[RANDOM] != 0
+        if n.min() < _LEAST_REQUESTS or not has_value:
             return None
+
         rates = total / n
         errors = (values - rates[:, None] * requests) / n[:, None]
         errors[RANDOM] *= max(abs(rates[POLICY] / rates[RANDOM]), 1)  # it is the denominator too
-        margin = _T * math.sqrt((errors**2).sum() * GROUPS / (GROUPS - 1))
+        margin = _margin(errors)
         gains = rates[POLICY] - rates[RANDOM] + np.array([0, -margin, margin])
         return Lift(*(gains / abs(rates[RANDOM])).tolist())
+
+
+def _margin(errors: F64) -> float:
+    """Return the half-width of a 95% interval, given each group's contribution to the error of the estimate."""
+    return _T * math.sqrt((errors**2).sum() * GROUPS / (GROUPS - 1))
 
 
 def weighted_sums(labels: Mapping[str, F64], weights: Mapping[str, float]) -> F64:
@@ -134,6 +154,7 @@ def combine_traffic(parts: Iterable[Traffic], most_items: int | None = None) -> 
     totals: dict[str, F64] = {}
     for part in labels:
         totals |= {name: totals.get(name, 0.0) + pair for name, pair in part.items()}
+
     distinct, codes = np.unique(np.concatenate(items), return_inverse=True)
     counts = np.bincount(codes, np.concatenate(firsts)).astype(np.float64)
     kept = np.argsort(-counts, kind="stable")[:most_items]

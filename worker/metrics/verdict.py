@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from trilith.base import formatting
@@ -23,13 +24,15 @@ if TYPE_CHECKING:
 # Report a larger calibration error even if the log loss is good.
 _CALIBRATED_WITHIN = 0.1
 # Suggest train.initial_bias if predictions are this many times too high and positives are this rare.
-_FAR_TOO_MANY, _RARE = 2.0, 0.01
+_FAR_TOO_MANY = 2.0
+_RARE = 0.01
 # With fewer examples, the difference between two models is noise.
 _LEAST_COMPARED = 500
 # With fewer sampled events, the interval of the hit rate is unreliable.
 _LEAST_REQUESTS = 100
 # The order of the rows explains this share of the variance of labels that are sorted, or come in blocks.
-_SORTED, _IN_BLOCKS = 0.95, 0.5
+_SORTED = 0.95
+_IN_BLOCKS = 0.5
 _OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
 _OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its second pass
 # Freshness may explain this share of a model's gain without further evidence.
@@ -56,10 +59,19 @@ OVERFITTED = (
     "it trained on the same rows again, and no held-out rows checked these passes; use `passes` with "
     "early stopping on enough new rows, or test the model on new rows"
 )
-_COPIES = (
-    "many rows repeat rows that the model has already trained on; remove the copies, and use "
-    "`passes` for epochs or `weight` for oversampling"
-)
+
+
+class _Leak(Enum):
+    """A way in which earlier rows reveal later labels. The value describes it, with the remedy."""
+
+    ROW_ORDER = (
+        "the order of the rows predicts their labels without any feature; if the rows are "
+        "sorted or grouped by label, shuffle them (source.shuffle)"
+    )
+    COPIES = (
+        "many rows repeat rows that the model has already trained on; remove the copies, and use "
+        "`passes` for epochs or `weight` for oversampling"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +90,10 @@ def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     """
     wanted = sum(window.metrics.examples for window in windows) / 2
     first = len(windows)
-    found = 0
-    while first > 0 and (found < wanted or not found):
+    covered = 0
+    while first > 0 and (covered < wanted or not covered):
         first -= 1
-        found += windows[first].metrics.examples
+        covered += windows[first].metrics.examples
     return combine_summaries([window.metrics for window in windows[first:]]) if first > 0 else None
 
 
@@ -96,65 +108,108 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
         if total.errors is not None:
             label = f"{total.click_rate:g}"
         return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
-    now = latest if latest is not None and latest.share_of_baseline is not None else total
-    is_good, was_good = (own < other for own, other in map(_model_and_base_loss, (now, total)))
-    baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
-    notes = _calibration_warning(now, total, metrics.spec)
-    if (share := min(metrics.shrunk / total.examples, 1)) > _OFTEN_SHRUNK:
-        notes += f" The model was losing to the base rate, so train.floor shrank {share:.0%} of its predictions."
-    count, own, other, margin = metrics.running.losses()
-    loss, base_loss = _model_and_base_loss(total)
-    if is_good and not was_good:
-        rating = "Worse than" if loss - base_loss > margin else "No clear gain over"
+
+    recent = latest if latest is not None and latest.share_of_baseline is not None else total
+    notes = _calibration_warning(recent, total, metrics.spec)
+    shrunk_share = min(metrics.shrunk / total.examples, 1)
+    if shrunk_share > _OFTEN_SHRUNK:
+        notes += f" The model was losing to the base rate, so train.floor shrank {shrunk_share:.0%} of its predictions."
+
+    wins_recently = _gain_over_constant(recent) > 0
+    wins_in_total = _gain_over_constant(total) > 0
+    if wins_recently == wins_in_total:
+        return _judge_total_gain(metrics, total, notes)
+
+    baseline = _baseline_name(total)
+    if wins_recently:
+        is_clear_loss = -_gain_over_constant(total) > metrics.running.losses().margin
+        rating = "Worse than" if is_clear_loss else "No clear gain over"
         text = (
             f"{rating} {baseline} in total ({_loss_comparison(total)}), better over the latest half "
-            f"({_loss_comparison(now)})."
+            f"({_loss_comparison(recent)})."
         )
         return Verdict(None, text + notes)
-    if was_good and not is_good:
-        text = (
-            f"WORSE THAN {baseline.upper()} over the latest half ({_loss_comparison(now)}), better in total "
-            f"({_loss_comparison(total)})."
-        )
-        return Verdict(False, text + notes)
-    # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
-    is_known = count >= min(total.examples, _LEAST_COMPARED)
-    gain = base_loss - loss
-    compared = _loss_comparison(total)
-    is_closer = other - own < gain if is_good else abs(other - own) <= margin < -gain
-    if is_closer and is_known and not metrics.served:
-        gain = other - own
-        compared = f"{_loss_comparison(total, (own, other))} for a running average"
-    of = "" if total.errors is None else " in squared error"
-    compared += f" (gain{of} {gain:.3g} ± {margin:.2g})" if is_known else ""
-    if is_known and (gain if is_good else -gain) <= margin:
-        return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
-    if is_good:
-        verdict = _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
-        is_skewed = verdict.good and _loss_from_last_rows(metrics) > _FRESH_SHARE * gain
-        return Verdict(None, f"{_LAST_ROWS}{compared}.{notes}") if is_skewed else verdict
-    rate = total.click_rate or 0.0
-    guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
-    text = f"WORSE THAN {baseline.upper()}, which always predicts {guess}: {compared}."
+
+    text = (
+        f"WORSE THAN {baseline.upper()} over the latest half ({_loss_comparison(recent)}), better in total "
+        f"({_loss_comparison(total)})."
+    )
     return Verdict(False, text + notes)
+
+
+def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: str) -> Verdict:
+    """Judge a model by its gain on all examples, given that the latest half agrees on the sign of that gain."""
+    baseline = _baseline_name(total)
+    gain = _gain_over_constant(total)
+    beats_constant = gain > 0
+    compared = _loss_comparison(total)
+
+    # The running base rate replaces the constant if it reduces a win, or turns a clear loss into a tie.
+    running = metrics.running.losses()
+    running_gain = running.baseline - running.model
+    if beats_constant:
+        is_running_closer = running_gain < gain
+    else:
+        is_running_closer = abs(running_gain) <= running.margin < -gain
+
+    # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
+    has_running_rate = running.examples >= min(total.examples, _LEAST_COMPARED)
+    if is_running_closer and has_running_rate and not metrics.served:
+        gain = running_gain
+        losses = (running.model, running.baseline)
+        compared = f"{_loss_comparison(total, losses)} for a running average"
+
+    if has_running_rate:
+        unit = "" if total.errors is None else " in squared error"
+        compared += f" (gain{unit} {gain:.3g} ± {running.margin:.2g})"
+        lead = gain if beats_constant else -gain
+        if lead <= running.margin:
+            return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
+
+    if beats_constant:
+        verdict = _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
+        if verdict.good and _loss_from_last_rows(metrics) > _FRESH_SHARE * gain:
+            return Verdict(None, f"{_LAST_ROWS}{compared}.{notes}")
+        return verdict
+
+    rate = total.click_rate or 0.0
+    constant = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
+    text = f"WORSE THAN {baseline.upper()}, which always predicts {constant}: {compared}."
+    return Verdict(False, text + notes)
+
+
+def _baseline_name(metrics: MetricSummary) -> str:
+    return "the base-rate baseline" if metrics.errors is None else "the mean baseline"
+
+
+def _gain_over_constant(metrics: MetricSummary) -> float:
+    model_loss, base_loss = _model_and_base_loss(metrics)
+    return base_loss - model_loss
 
 
 def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
     """Estimate to second order the loss that a model adds by following its last labels, unless they are the newest."""
     total = metrics.totals()
     windows = metrics.windows()
-    if metrics.spec.loop or not (metrics.spec.unordered or 2 * metrics.late > total.examples):
+    is_mostly_late = 2 * metrics.late > total.examples
+    is_in_time_order = not (metrics.spec.unordered or is_mostly_late)
+    if metrics.spec.loop or is_in_time_order:
         return 0.0
+
+    # If only rows with equal times are unordered, compare the last labels with those of their own window.
     peers = windows[-1].metrics if windows and metrics.spec.unordered == "ties" else total
     shift = metrics.running.final_shift(peers.click_rate or 0.0)
+    if metrics.spec.of_numbers:
+        return shift**2
     mean = total.click_rate or 0.0
-    return shift**2 / (1 if metrics.spec.of_numbers else 2 * mean * (1 - mean))
+    return shift**2 / (2 * mean * (1 - mean))
 
 
 def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     """Judge a model whose scores are not calibrated by its GAUC, or by its AUC if it has no slates."""
     total = metrics.totals()
     ranking = metrics.ranking()
+
     name = "AUC"
     auc = total.auc
     count = min(total.positives, total.examples - total.positives)
@@ -170,9 +225,11 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
         name = "over the latest half, AUC"
         auc = latest.auc
         count = min(latest.positives, latest.examples - latest.positives)
+
     note = "The module's loss() does not calibrate its scores, so only their order is judged."
     if auc is None:
         return Verdict(None, f"{note} That needs slates with different labels, or serve.recommend.")
+
     margin = 1.96 * 0.5 / math.sqrt(count)  # an AUC's standard deviation is at most 0.5
     compared = f"{name} {auc:.4f} ± {margin:.2g} against 0.5. {note}"
     if auc - margin > 0.5:
@@ -191,20 +248,25 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     if (check := metrics.frozen_sums.summary()) is None:
         note = " No frozen model has checked this gain, so test the model on later rows."
         return Verdict(True, better + note if metrics.spec.checks_frozen else better)
+
+    # On the sample, the live model's gain over a constant has two parts: the frozen model keeps one, and loses the other.
     kept = check.constant_loss - check.frozen_loss
     lost = check.frozen_loss - check.live_loss
-    disagrees = lost > max(check.live_margin, _FRESH_SHARE * max(gain, kept + lost))
+    sample_gain = kept + lost
+    loses_most = lost > max(check.live_margin, _FRESH_SHARE * max(gain, sample_gain))
     is_worse = kept < -check.constant_margin
-    if not (disagrees or is_worse):
+    if not (loses_most or is_worse):
         return Verdict(True, better)
+
     losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
     if metrics.spec.is_ranked:
         losses = f"{metrics.spec.loss_name} = {check.frozen_loss:.4f} against 0.5"
     evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_NEIGHBORS}"
+
     if kept > check.constant_margin + _LEAST_KEPT * gain:
         return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
     # If the live model also lacks its gain on the sample, the sample is not typical of the stream.
-    if disagrees and is_worse and kept + lost > check.constant_margin:
+    if loses_most and is_worse and sample_gain > check.constant_margin:
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: a frozen model has {evidence}")
     return Verdict(None, f"No clear gain once frozen, so the metrics may be unreliable: {evidence}")
 
@@ -217,23 +279,28 @@ def frozen_check_results(metrics: ProgressiveMetrics) -> dict[str, float] | None
 
 def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     """Return the cause and its fix if the metrics come from the order of the rows or from copies of rows."""
+    leak = _find_leak(metrics)
+    return None if leak is None else leak.value
+
+
+def _find_leak(metrics: ProgressiveMetrics) -> _Leak | None:
     if metrics.spec.loop is not None:
         return None  # a joiner emits positives and negatives in bursts
-    (_, own, other, margin), share = metrics.running.losses(), metrics.running.explained_variance()
-    is_beaten = other - own > margin
+
     if metrics.spec.is_ranked and metrics.spec.impressions:
-        is_beaten = bool(judge_vs_random_order(metrics).good)
-    is_sorted = share > _SORTED and not (metrics.spec.of_numbers and is_beaten)
-    if is_sorted or (share > _IN_BLOCKS and not is_beaten and not metrics.served):
-        return (
-            "the order of the rows predicts their labels without any feature; if the rows are "
-            "sorted or grouped by label, shuffle them (source.shuffle)"
-        )
-    return (
-        _COPIES
-        if metrics.repeats.has_duplicates(of_all_rows=metrics.spec.expects_repeats)
-        else None
-    )
+        beats_row_order = bool(judge_vs_random_order(metrics).good)
+    else:
+        running = metrics.running.losses()
+        beats_row_order = running.baseline - running.model > running.margin
+
+    explained = metrics.running.explained_variance()
+    is_sorted = explained > _SORTED and not (metrics.spec.of_numbers and beats_row_order)
+    is_in_blocks = explained > _IN_BLOCKS and not beats_row_order and not metrics.served
+    if is_sorted or is_in_blocks:
+        return _Leak.ROW_ORDER
+    if metrics.repeats.has_duplicates(of_all_rows=metrics.spec.expects_repeats):
+        return _Leak.COPIES
+    return None
 
 
 def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()) -> Verdict:
@@ -246,6 +313,7 @@ def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()
         model = Verdict(True, f"{model.text} {_DRIFT.format(', '.join(drifting[:3]))}")
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
+
     from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
 
     good, text = assess_closed_loop(metrics.earnings)
@@ -263,26 +331,30 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
     if cause := unreliable_reason(metrics):
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
+
     top_k = None if metrics.spec.has_labels else metrics.retrieval
     examples = top_k.total().events if top_k else metrics.totals().examples
     if metrics.unchecked > _OFTEN_REPEATED * examples:
         first = _judge_recommendations(top_k) if top_k else _judge_predictions(metrics)
         text = f"The model may be overfitted: {OVERFITTED}. In the first pass: {first.text}"
         return Verdict(False if first.good is False else None, text)
+
     if metrics.retrieval is None:
         return _judge_predictions(metrics)
-    found = _judge_recommendations(metrics.retrieval)
+    recommendations = _judge_recommendations(metrics.retrieval)
     # A feed may have had only outside events.
-    if not metrics.spec.has_labels or (
-        metrics.retrieval.total().requests and not metrics.totals().examples
-    ):
-        return found
-    verdict = _judge_predictions(metrics)
+    has_only_events = metrics.retrieval.total().requests and not metrics.totals().examples
+    if not metrics.spec.has_labels or has_only_events:
+        return recommendations
+
+    predictions = _judge_predictions(metrics)
     if metrics.retrieval.total().requests < _LEAST_REQUESTS or metrics.spec.ranks_by_value:
-        return verdict
-    if found.good is False:
-        return Verdict(False, f"{found.text} {verdict.text}")
-    return Verdict(verdict.good and found.good, f"{verdict.text} {found.text}")
+        return predictions
+    if recommendations.good is False:
+        return Verdict(False, f"{recommendations.text} {predictions.text}")
+    return Verdict(
+        predictions.good and recommendations.good, f"{predictions.text} {recommendations.text}"
+    )
 
 
 def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
@@ -292,19 +364,21 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     if total.requests < _LEAST_REQUESTS:
         sampled = formatting.format_count(total.requests, "sampled event")
         return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
-    now = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
-    own = now.hit_rate or 0.0
-    popular = now.popular_hit_rate or 0.0
-    when = (
-        "" if now is total else f"over the latest {now.events / total.events:.0%} of the events, "
-    )
+
+    recent = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
+    hit_rate = recent.hit_rate or 0.0
+    popular = recent.popular_hit_rate or 0.0
+    when = ""
+    if recent is not total:
+        when = f"over the latest {100 * (recent.events / total.events):.0f} % of the events, "
     compared = (
-        f"{when.replace('%', ' %')}HR@{now.k} {own:.3f} ± {now.margin:.3f} against {popular:.3f} "
-        f"({now.requests:,} sampled)."
+        f"{when}HR@{recent.k} {hit_rate:.3f} ± {recent.margin:.3f} against {popular:.3f} "
+        f"({recent.requests:,} sampled)."
     )
-    if abs(own - popular) <= (now.difference_margin or 0.0):
+
+    if abs(hit_rate - popular) <= (recent.difference_margin or 0.0):
         return Verdict(None, f"Recommends about as well as recently popular items: {compared}")
-    if own > popular:
+    if hit_rate > popular:
         return Verdict(True, f"Recommends better than recently popular items: {compared}")
     return Verdict(False, f"RECOMMENDS WORSE THAN RECENTLY POPULAR ITEMS: {compared}")
 
@@ -313,25 +387,32 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     is_ranked = metrics.spec.is_ranked
     verdict = judge_vs_random_order(metrics) if is_ranked else judge_vs_base_rate(metrics)
     total = metrics.totals()
-    plain = metrics.plain_order()
+    popular = metrics.plain_order()
     ranking = metrics.ranking()
-    if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
+    if popular is None or ranking is None or ranking.gauc is None or popular.gauc is None:
         return verdict
-    own, other = plain.latest or (ranking.gauc, plain.gauc)
-    when = "over the latest half, " if plain.latest else ""
-    compared = f"{when}GAUC {own:.4f} against {other:.4f}"
-    if own <= other:
-        text = f"RANKS SLATES NO BETTER THAN THE {plain.rule.upper()}: {compared}. {verdict.text}"
+
+    model_gauc, popular_gauc = popular.latest or (ranking.gauc, popular.gauc)
+    when = "over the latest half, " if popular.latest else ""
+    compared = f"{when}GAUC {model_gauc:.4f} against {popular_gauc:.4f}"
+    if model_gauc <= popular_gauc:
+        text = f"RANKS SLATES NO BETTER THAN THE {popular.rule.upper()}: {compared}. {verdict.text}"
         return Verdict(False, text)
-    if not is_ranked and total.auc is not None and plain.auc is not None and total.auc <= plain.auc:
-        text = f"Across slates it is no better: AUC {total.auc:.4f} against {plain.auc:.4f}."
+
+    if (
+        not is_ranked
+        and total.auc is not None
+        and popular.auc is not None
+        and total.auc <= popular.auc
+    ):
+        text = f"Across slates it is no better: AUC {total.auc:.4f} against {popular.auc:.4f}."
         good = None if verdict.good else verdict.good
         return Verdict(
             good,
-            f"{verdict.text} Ranks within a slate better than the {plain.rule}: {compared}. {text}",
+            f"{verdict.text} Ranks within a slate better than the {popular.rule}: {compared}. {text}",
         )
     return Verdict(
-        verdict.good, f"{verdict.text} Ranks slates better than the {plain.rule}: {compared}."
+        verdict.good, f"{verdict.text} Ranks slates better than the {popular.rule}: {compared}."
     )
 
 
@@ -339,6 +420,7 @@ def describe_freshness(freshness: Freshness | None) -> str | None:
     """Describe the gain from online training in a sentence, or return None if there are too few examples."""
     if freshness is None or freshness.live.examples < _LEAST_COMPARED or freshness.gain is None:
         return None
+
     age = format_duration(freshness.frozen_s)
     gain = freshness.gain
     worth = f"worth {gain:.4f} of log loss" if gain > 0 else "worth nothing here"
@@ -359,7 +441,7 @@ def served_predictions_note(metrics: ProgressiveMetrics) -> str | None:
             f", for {metrics.served:,} of {metrics.totals().examples:,} examples. The others were "
             "predicted just before training"
         )
-    others = [name for name, own in metrics_by_label(metrics).items() if not own.served]
+    others = [name for name, of_label in metrics_by_label(metrics).items() if not of_label.served]
     if others:
         text += f". The metrics of {', '.join(others)} score predictions made just before training"
     return f"{text}."
@@ -373,10 +455,10 @@ def _model_and_base_loss(metrics: MetricSummary) -> tuple[float, float]:
 
 
 def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
-    own, other = losses or _model_and_base_loss(metrics)
+    model, baseline = losses or _model_and_base_loss(metrics)
     if metrics.errors is not None:
-        return f"root mean squared error {own**0.5:.4g} against {other**0.5:.4g}"
-    return f"log loss {own:.4f} against {other:.4f}"
+        return f"root mean squared error {model**0.5:.4g} against {baseline**0.5:.4g}"
+    return f"log loss {model:.4f} against {baseline:.4f}"
 
 
 def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
@@ -387,13 +469,16 @@ def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: Met
         if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
-    found = metrics.calibration
-    if found is None or abs(found - 1.0) <= _CALIBRATED_WITHIN:
+
+    calibration = metrics.calibration
+    if calibration is None or abs(calibration - 1.0) <= _CALIBRATED_WITHIN:
         return ""
     when = " It predicts" if metrics is total else " Over the latest half it predicts"
-    text = f"{when} {found:.3g} times as many positives as there were."
+    text = f"{when} {calibration:.3g} times as many positives as there were."
+
     rate = total.click_rate or 0.0
-    if found < _FAR_TOO_MANY or not 0 < rate < _RARE or not spec.takes_initial_bias:
+    is_rare_and_overpredicted = calibration >= _FAR_TOO_MANY and 0 < rate < _RARE
+    if not (is_rare_and_overpredicted and spec.takes_initial_bias):
         return text
     return (
         f"{text} Set train.initial_bias: {math.log(rate / (1 - rate)):.1f} to start a new model at the "
@@ -407,31 +492,33 @@ CAPTION = "The error is the log loss for binary labels, and the root mean square
 
 def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
-    found = {}
-    for name, own in metrics_by_label(metrics).items():
-        verdict = _judge_model(metrics if unreliable_reason(metrics) == _COPIES else own)
-        found[name] = {
+    quality = {}
+    for name, label_metrics in metrics_by_label(metrics).items():
+        # Only the first label's metrics count copies of rows, but the copies affect all labels.
+        has_copies = _find_leak(metrics) is _Leak.COPIES
+        verdict = _judge_model(metrics if has_copies else label_metrics)
+        quality[name] = {
             "verdict": verdict.text,
             "verdict_good": verdict.good,
-            "frozen_check": frozen_check_results(own),
-            **own.totals().to_dict(),
+            "frozen_check": frozen_check_results(label_metrics),
+            **label_metrics.totals().to_dict(),
         }
-    return found
+    return quality
 
 
-def format_label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
+def format_label_row(quality: Mapping[str, Any]) -> tuple[str, ...]:
     """Format one label's quality metrics as a table row, with the columns in HEADINGS."""
-    count = f"{found['examples']:,}"
-    if "rmse" in found:
+    count = f"{quality['examples']:,}"
+    if "rmse" in quality:
         names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")
         return (
             count,
-            *(formatting.format_amount(found[name]) for name in names),
+            *(formatting.format_amount(quality[name]) for name in names),
             formatting.UNKNOWN,
         )
     names = ("click_rate", "mean_prediction", "log_loss", "base_rate_log_loss")
     return (
         count,
-        *(formatting.format_metric(found[name]) for name in names),
-        formatting.format_metric(found["auc"]),
+        *(formatting.format_metric(quality[name]) for name in names),
+        formatting.format_metric(quality["auc"]),
     )

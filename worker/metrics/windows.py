@@ -39,6 +39,7 @@ class _Window:
         if self._scores is None:
             return
         if weights is not None or self._weights:
+            # Earlier examples without weights weigh 1.
             known = len(self._weights)
             self._weights += [np.full(len(labels), WEIGHT_ONE) for labels in self._labels[known:]]
             self._weights.append(np.full(len(labels), WEIGHT_ONE) if weights is None else weights)
@@ -82,6 +83,7 @@ class _Window:
         if "scores" not in state:
             self._drop_scores()
             return
+
         scores = np.frombuffer(state["scores"], "<f4").astype(np.float32)
         labels = np.frombuffer(state["labels"], np.uint8).astype(np.bool_)
         weights = None
@@ -131,21 +133,27 @@ class EventTimeWindows:
         """Add examples in stream order, and return the windows that closed. See ScoreSums.add for the arrays."""
         if not len(logits):
             return []
+
+        latest_us = int(event_ts_us.max())
+        clock = latest_us if self.event_ts_us is None else max(latest_us, self.event_ts_us)
         first = int(event_ts_us.min()) // self.window_us
-        latest = int(event_ts_us.max())
-        clock = latest if self.event_ts_us is None else max(latest, self.event_ts_us)
-        if first == latest // self.window_us >= (clock - self.lateness_us) // self.window_us:
+        last = latest_us // self.window_us
+        first_open = (clock - self.lateness_us) // self.window_us
+        if first == last and first >= first_open:
             # The usual case: one open window gets all examples. It keeps the arrays, so it gets copies.
             self._get_or_create_window(first).add(
                 logits.copy(), labels.copy(), weights=None if weights is None else weights.copy()
             )
             return self._advance_clock(clock)
+
         numbers, late = self.assign_windows(event_ts_us)
         self.late += int(late.sum())
         for number in np.unique(numbers[~late]):
             chosen = (numbers == number) & ~late
-            own = None if weights is None else weights[chosen]
-            self._get_or_create_window(int(number)).add(logits[chosen], labels[chosen], weights=own)
+            chosen_weights = None if weights is None else weights[chosen]
+            self._get_or_create_window(int(number)).add(
+                logits[chosen], labels[chosen], weights=chosen_weights
+            )
         return self._advance_clock(clock)
 
     def assign_windows(self, event_ts_us: I64) -> tuple[I64, Bool]:
@@ -182,9 +190,11 @@ class EventTimeWindows:
             raise MetricsError(
                 "cannot merge windows of different length or lateness; use the same settings"
             )
+
         self.late += other.late
         self._close_windows([number for number in self._windows if number in other._closed])
         self._closed = self._closed.merged_with(other._closed)
+
         behind = {}
         for number, window in other._windows.items():
             if number in self._closed:
@@ -192,6 +202,7 @@ class EventTimeWindows:
             else:
                 self._get_or_create_window(number).merge(window)
         self._add_closed_windows(behind)
+
         if other.event_ts_us is not None:
             self._advance_clock(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
 
@@ -226,8 +237,8 @@ class EventTimeWindows:
 
     def _advance_clock(self, event_ts_us: int) -> list[WindowSummary]:
         self.event_ts_us = event_ts_us
-        upto = (event_ts_us - self.lateness_us) // self.window_us
-        closing = sorted(number for number in self._windows if number < upto)
+        first_open = (event_ts_us - self.lateness_us) // self.window_us
+        closing = sorted(number for number in self._windows if number < first_open)
         closed = self._close_windows(closing)
         self._drop_old_windows()
         return [self._summarize_window(number, closed) for number in closing]

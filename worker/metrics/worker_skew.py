@@ -23,19 +23,20 @@ class WorkerSkew(NamedTuple):
     def from_shards(shards: Sequence[ShardStatus]) -> WorkerSkew:
         """Return the worst values among the shards."""
         return WorkerSkew(
-            *(
-                max((getattr(shard, name) for shard in shards), default=0)
-                for name in WorkerSkew._fields
-            )
+            gradient_delay=max((shard.gradient_delay for shard in shards), default=0),
+            event_time_spread_s=max((shard.event_time_spread_s for shard in shards), default=0),
+            batches_behind=max((shard.batches_behind for shard in shards), default=0),
         )
 
     def display_rows(self) -> list[tuple[str, str]]:
         """Return (label, value) pairs for display, or an empty list if all values are zero."""
         if not any(self):
             return []
-        behind = [("batches without statistics", f"{self.batches_behind:,}")]
-        return [
+
+        rows = [
             ("gradient delay", f"{self.gradient_delay:.1f} batches"),
             ("event-time spread", formatting.format_elapsed(self.event_time_spread_s)),
-            *(behind if self.batches_behind else []),
         ]
+        if self.batches_behind:
+            rows.append(("batches without statistics", f"{self.batches_behind:,}"))
+        return rows
