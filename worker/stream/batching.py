@@ -62,12 +62,14 @@ class DensityLimit(NamedTuple):
         size = self.least
         while size < most:
             larger = min(2 * size, most)
+            # The batch would have the rows first:small_end at the size `least`, and first:large_end at `larger`.
             ends = before.searchsorted((before[0] + self.least, before[0] + larger), "right") - 1
-            first, small, last = records.places.searchsorted((cuts[0], *cuts[ends]))
-            times_us = records.event_ts_us[first:last]
+            first, small_end, large_end = records.places.searchsorted((cuts[0], *cuts[ends]))
+            times_us = records.event_ts_us[first:large_end]
             since_us = times_us.max(initial=0) - self.span_us
+
             # Stop if the larger batch adds too much event time, or if the log has no event times (all are 0).
-            if not 0 < since_us <= times_us[: small - first].max(initial=0):
+            if not 0 < since_us <= times_us[: small_end - first].max(initial=0):
                 break
             # An unsorted log can pass that test, so also require a quarter of the records to lie in the last `span_us`.
             # Do not require all of them, because a joiner's stream mixes older examples with recent views.
@@ -75,6 +77,27 @@ class DensityLimit(NamedTuple):
                 break
             size = larger
         return min(size, most)
+
+    def count_small_batches(
+        self,
+        size: int,
+        at_once: int,
+        size_at: Callable[[int], int],
+        records: MicroBatch,
+        cuts: I64,
+        before: I64 | F64,
+    ) -> int:
+        """Count the consecutive batches, up to `at_once`, that this rule keeps at `size`, given that the first is one.
+
+        Each record must be one example. See limit_size() for `cuts` and `before`.
+        """
+        for count in range(1, at_once):
+            start = count * size
+            most = size_at(int(cuts[start]))
+            is_undecided = start + most >= len(cuts)
+            if is_undecided or self.limit_size(most, records, cuts[start:], before[start:]) > size:
+                return count
+        return at_once
 
 
 class BatchSizeGrowth(NamedTuple):
@@ -143,8 +166,9 @@ def iter_batches(
         )
     if stop is not None and begin >= stop:
         return
-    parts: list[MicroBatch] = []
-    space = 0.0
+
+    parts: list[MicroBatch] = []  # the unfinished batch
+    space = 0.0  # the number of examples that still fit into it
     with closing(flush_at_end(pieces)) as stream:
         for piece in stream:
             if piece is None:
@@ -152,33 +176,40 @@ def iter_batches(
                     yield concat_micro_batches(parts)
                     parts = []
                 continue
+
+            # `taken`, `end` and `last` count records from the start of the piece.
             before = cumulative_examples(piece, sizes)
-            first = piece.begin
             rest = piece
-            at = 0
-            last = piece.end - first if stop is None else min(piece.end, stop) - first
-            while at < last:
-                if not parts:
-                    space = size = size_at(first + at)
-                upto = min(int(np.searchsorted(before, before[at] + space, "right")) - 1, last)
-                if upto == at and not parts:
-                    upto += 1
-                if sizes is None and not parts:
-                    count = min(at_once * batch_size, last - at) // size
-                    if count > 1 and size_at(first + at + (count - 1) * size) == size:
-                        upto = at + count * size
-                space -= float(before[upto] - before[at])
-                if first + upto < piece.end:
-                    head, rest = rest.split_at(first + upto)
+            taken = 0
+            last = (piece.end if stop is None else min(piece.end, stop)) - piece.begin
+            while taken < last:
+                if parts:
+                    end = min(_last_at_most(before, before[taken] + space), last)
+                else:
+                    place = piece.begin + taken
+                    space = size = size_at(place)
+                    end = max(min(_last_at_most(before, before[taken] + size), last), taken + 1)
+                    if sizes is None:
+                        # Combine several full batches, unless the size changes among them.
+                        count = min(at_once * batch_size, last - taken) // size
+                        if count > 1 and size_at(place + (count - 1) * size) == size:
+                            end = taken + count * size
+
+                if piece.begin + end < piece.end:
+                    head, rest = rest.split_at(piece.begin + end)
                 else:
                     head = rest
-                if upto > at:
+                if end > taken:
                     parts.append(head)
-                at = upto
-                if space <= 0 or at < last or first + at == stop:
+                space -= float(before[end] - before[taken])
+                taken = end
+
+                is_full = space <= 0 or taken < last
+                if is_full or piece.begin + taken == stop:
                     yield concat_micro_batches(parts)
                     parts = []
-            if first + at == stop:
+
+            if piece.begin + taken == stop:
                 return
 
 
@@ -201,6 +232,7 @@ def iter_slate_batches(
     """
     if stop == 0:
         return
+
     limit = sys.maxsize if stop is None else stop
     held: MicroBatch | None = None
     with closing(flush_at_end(pieces)) as stream:
@@ -209,38 +241,52 @@ def iter_slate_batches(
                 held = piece if held is None else concat_micro_batches([held, piece])
             if held is None:
                 continue
+
+            # A batch reaches from cuts[start] to cuts[end]. cuts[last] is the last cut within the limit.
             cuts = slate_boundaries(held)
             before = cumulative_examples(held, sizes)[cuts - held.begin]
-            at = 0
-            last = int(np.searchsorted(cuts, limit, "right")) - 1
-            while at < len(cuts) - 1:
+            start = 0
+            last = _last_at_most(cuts, limit)
+            may_get_more = piece is not None and held.end < limit
+            while start < len(cuts) - 1:
                 size = size_at(held.begin)
-                full = int(np.searchsorted(before, before[at] + size, "right")) - 1
-                if piece is not None and full == len(cuts) - 1 and held.end < limit:
+                end = _last_at_most(before, before[start] + size)
+                if may_get_more and end == len(cuts) - 1:
                     break  # The next piece may add to this batch.
                 if cut_at is not None:
-                    full = min(full, int(np.searchsorted(cuts, cut_at(held, size), "right")) - 1)
+                    end = min(end, _last_at_most(cuts, cut_at(held, size)))
+
                 is_grown = False
-                if density is not None and at < last:
-                    size = density.limit_size(size, held, cuts[at:], before[at : last + 1])
-                    full = min(full, int(np.searchsorted(before, before[at] + size, "right")) - 1)
+                if density is not None and start < last:
+                    usable = slice(start, last + 1)
+                    size = density.limit_size(size, held, cuts[usable], before[usable])
+                    end = min(end, _last_at_most(before, before[start] + size))
                     is_grown = size > density.least
-                    while not (is_grown or sizes) and size <= full - at < at_once * size:
-                        most = size_at(int(cuts[full]))
-                        if full + most > last:
-                            break
-                        if density.limit_size(most, held, cuts[full:], before[full:]) > size:
-                            break
-                        full += size
-                upto = min(max(full, at + 1), last)
-                if upto <= at and held.begin:
+                    is_full = end == start + size and end <= last
+                    if is_full and not is_grown and sizes is None:
+                        count = density.count_small_batches(
+                            size, at_once, size_at, held, cuts[usable], before[usable]
+                        )
+                        end = start + count * size
+
+                crosses_limit = start >= last
+                if crosses_limit and held.begin > 0:
                     return
-                at = max(upto, at + 1)
-                head, held = held.split_at(int(cuts[at]))
+
+                end = max(min(end, last), start + 1)
+                head, held = held.split_at(int(cuts[end]))
                 yield replace(head, is_grown=True) if is_grown else head
                 if held.begin >= limit:
                     return
-            held = held if held.begin < held.end else None
+                start = end
+
+            if held.begin >= held.end:
+                held = None
+
+
+def _last_at_most(ascending: I64 | F64, limit: float) -> int:
+    """Return the index of the last value that is at most `limit`."""
+    return int(ascending.searchsorted(limit, "right")) - 1
 
 
 def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F64:
@@ -251,8 +297,10 @@ def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F
     count = piece.end - piece.begin
     if sizes is None:
         return np.arange(count + 1)
+
     counts = np.full(count + 1, sizes.of_skipped)
-    counts[0], before_first = 0, piece.begin - 1
+    counts[0] = 0
+    before_first = piece.begin - 1
     counts[[record.place - before_first for record in piece.invalid_records]] = 1
     of_records = sizes.of_records
     counts[piece.places - before_first] = 1 if of_records is None else of_records(piece.columns)

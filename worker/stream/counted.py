@@ -76,14 +76,16 @@ class CountedExamples(NamedTuple):
                 learned=self.training_rows,
                 numbers=other.numbers,
             )
+
+        numbers = None
+        if self.numbers is not None and other.numbers is not None:
+            numbers = np.vstack([self.numbers, other.numbers])
         return self._replace(
             batch=concat_batches([self.batch, other.batch]),
             groups=np.append(self.groups, other.groups),
             places=np.append(self.places, other.places),
             learned=self.training_rows,
-            numbers=None
-            if self.numbers is None or other.numbers is None
-            else np.vstack([self.numbers, other.numbers]),
+            numbers=numbers,
         )
 
     def with_outcomes_hidden(self, blank: float) -> CountedExamples:
@@ -105,9 +107,14 @@ class CountedExamples(NamedTuple):
         size = self.batch.size
         _, firsts, slates = np.unique(self.groups, return_index=True, return_inverse=True)
         starts = firsts[slates]
-        order = np.argsort(np.append(2 * starts, 2 * np.arange(size) + 1), kind="stable")
+
+        # Reads get even sort keys and updates odd ones, so a slate's reads come just before its first update.
+        read_keys = 2 * starts
+        update_keys = 2 * np.arange(size) + 1
+        order = np.argsort(np.append(read_keys, update_keys), kind="stable")
         rows = order % size
         is_read = order < size
+
         twice = self.select(rows)
         batch = replace(
             twice.batch,

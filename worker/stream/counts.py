@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -25,12 +25,11 @@ if TYPE_CHECKING:
     from trilith.model.labeling.sample_weights import WeightSpec
     from trilith.worker.stream.preparation import PreparedBatch
 
-    # The offsets of a block's rows, their weights in metrics and in training (float32[2, n]), and the rows
-    # with the weights of their repeats. Then the row and the ascending offset of each repeat.
-    Schedule = tuple[I64, F32, Batch, I64, I64]
-
-# The records of a block, which is also its budget of repeats, and the bounds of the limit for one row.
-_BLOCK, _FEWEST, _MOST = COUNTS_BLOCK, 8, 512
+# The number of records in a block, which is also its budget of repeats.
+_BLOCK = COUNTS_BLOCK
+# Each row may use its share of that budget, clipped to this range.
+_FEWEST = 8
+_MOST = 512
 # A larger multiple of the median count tells no more about its features, and would silence the other rows.
 _HEAVIEST = 32
 # Repeats that follow their row end at most this many offsets after its period.
@@ -50,12 +49,31 @@ _TOO_FEW = (
 )
 
 
+class Schedule(NamedTuple):
+    """The m repeats of a block's n rows."""
+
+    offsets: I64  # [n] the rows' offsets, ascending
+    metric_weights: F32  # [n]
+    first_weights: F32  # [n] the training weight of each row's first occurrence
+    rows: Batch  # the n rows, each with the weight of one of its repeats
+    repeated_rows: I64  # [m] each repeat's index in `rows`
+    repeat_offsets: I64  # [m] the offset at which each repeat is trained on, ascending
+
+    def records_per_batch(self, batch_size: int) -> int:
+        """Return how many records, together with their repeats, fill a batch on average."""
+        return batch_size * len(self.offsets) // (len(self.offsets) + len(self.repeated_rows))
+
+    def repeats_in(self, span: Span) -> Batch:
+        return select_rows(self.rows, self.repeated_rows[_within(span, self.repeat_offsets)])
+
+
 @dataclass
 class Counting:
     """The repeats of one stream. They depend only on a block of a partition, so a restart loses none.
 
     read: Returns the batches of a span. If None, the rows of a partition in each batch are a block.
-    is_stepwise: Whether the model takes one step per batch. is_possible: Whether the job allows repeats.
+    is_stepwise: Whether the model takes one step per batch.
+    is_possible: Whether the job allows repeats.
     """
 
     weight: WeightSpec
@@ -65,9 +83,12 @@ class Counting:
     is_possible: bool
     batch_size: int
     takes_turns: bool = False
+    # The blocks that each of the latest batches used.
     _recent: deque[set[Span]] = field(default_factory=lambda: deque(maxlen=_RECENT_BATCHES))
+    # None marks a block that has no counts, or is finished.
     _blocks: dict[Span, Schedule | None] = field(default_factory=dict)
     _notes: set[str] = field(default_factory=set)
+    # The number of rows that were examined without finding counts, or minus infinity once a block had counts.
     _plain_rows: float = 0
 
     def apply_to(self, stream: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
@@ -77,72 +98,96 @@ class Counting:
                 if self._plain_rows >= _DECISIVE:
                     yield prepared
                     continue
+
                 # The size depends only on the blocks, so a restart within a batch splits the rest as before.
-                known = [
-                    found for span in prepared.batch.spans for found in self._repeat_schedules(span)
+                sizes = [
+                    schedule.records_per_batch(self.batch_size)
+                    for span in prepared.batch.spans
+                    for schedule in self._repeat_schedules(span)
                 ]
-                sizes = [self.batch_size * len(s[0]) // (len(s[0]) + len(s[3])) for s in known if s]
                 if sizes and not (prepared.retimed or prepared.raw):
-                    yield from map(
-                        self._add_repeated_examples, prepared.split_every(max(min(sizes), 1))
-                    )
+                    for part in prepared.split_every(max(min(sizes), 1)):
+                        yield self._add_repeated_examples(part)
                 else:
                     yield self._add_repeated_examples(prepared)
-                for span in prepared.batch.spans:
-                    for block in _covering_blocks(span):
-                        if (found := self._blocks.get(block)) and found[0][-1] < span.end:
-                            self._blocks[block] = None
-                if self.takes_turns:  # other workers may end a block, so keep only those in use
-                    used = {own for span in prepared.batch.spans for own in _covering_blocks(span)}
-                    self._recent.append(used)
-                    self._blocks = {
-                        own: self._blocks[own]
-                        for own in chain(*self._recent)
-                        if own in self._blocks
-                    }
+                self._release_schedules(prepared.batch.spans)
         finally:
             close_stream(stream)
+
+    def _release_schedules(self, spans: Iterable[Span]) -> None:
+        """Free the schedules that are no longer needed after the batch with these spans."""
+        used = set()
+        for span in spans:
+            for block in _covering_blocks(span):
+                used.add(block)
+                schedule = self._blocks.get(block)
+                if schedule is not None and schedule.offsets[-1] < span.end:
+                    self._blocks[block] = None
+
+        if self.takes_turns:  # other workers may end a block, so keep only those in use
+            self._recent.append(used)
+            self._blocks = {
+                block: self._blocks[block]
+                for block in chain(*self._recent)
+                if block in self._blocks
+            }
 
     def _add_repeated_examples(self, prepared: PreparedBatch) -> PreparedBatch:
         batch = prepared.batch
         records = prepared.records
-        more = []
         origins = records.sources()[0]
         offsets = records.offsets_at(records.places - records.begin)
-        weights = np.array([batch.weights] * 2)
+        metric_weights = np.array(batch.weights)
+        training_weights = np.array(batch.weights)
+
+        all_repeats = []
         for span in batch.spans:
-            own = np.flatnonzero(origins == records.partitions.index(span.partition))
-            found = (
-                []
-                if self.read
-                else [self._build_repeat_schedule(select_rows(batch, own), offsets[own])]
-            )
-            for known, values, rows, order, at in filter(
-                None, found or self._repeat_schedules(span)
-            ):
-                part = slice(*known.searchsorted([span.begin, span.end]))
-                _, here, theirs = np.intersect1d(offsets[own], known[part], return_indices=True)
-                weights[:, own[here]] = values[:, part][:, theirs]
-                more.append(
-                    select_rows(rows, order[slice(*at.searchsorted([span.begin, span.end]))])
+            rows = np.flatnonzero(origins == records.partitions.index(span.partition))
+            if self.read:
+                schedules = self._repeat_schedules(span)
+            else:
+                only = self._build_repeat_schedule(select_rows(batch, rows), offsets[rows])
+                schedules = [] if only is None else [only]
+
+            for schedule in schedules:
+                part = _within(span, schedule.offsets)
+                _, in_rows, in_part = np.intersect1d(
+                    offsets[rows], schedule.offsets[part], return_indices=True
                 )
+                metric_weights[rows[in_rows]] = schedule.metric_weights[part][in_part]
+                training_weights[rows[in_rows]] = schedule.first_weights[part][in_part]
+
+                repeats = schedule.repeats_in(span)
                 if batch.size:
-                    more[-1].event_ts_us[:] = batch.event_ts_us.max()
+                    repeats.event_ts_us[:] = batch.event_ts_us.max()
+                all_repeats.append(repeats)
+
         prepared = replace(prepared, notes={*prepared.notes, *self._notes})
-        if not more:
+        if not all_repeats:
             return prepared
-        both = concat_batches([replace(batch, weights=weights[1]), *more])
+
+        both = concat_batches([replace(batch, weights=training_weights), *all_repeats])
         if _has_binary_labels(both):  # aggregated outcomes repeat regularly, but are no copies
             both = replace(both, hashes=None)
-        return replace(prepared, batch=both, replayed=both.size - batch.size, counts=weights[0])
+        return replace(prepared, batch=both, replayed=both.size - batch.size, counts=metric_weights)
 
-    def _repeat_schedules(self, span: Span) -> Iterator[Schedule | None]:
+    def _repeat_schedules(self, span: Span) -> list[Schedule]:
+        """Return the schedules of the blocks that overlap a span. Each block is read on first use."""
+        schedules = []
         for block in _covering_blocks(span):
-            if block not in self._blocks and self.read and (parts := self.read(block)):
-                offsets = np.concatenate([part.records.places for part in parts])
-                batch = concat_batches([part.batch for part in parts])
-                self._blocks[block] = self._build_repeat_schedule(batch, offsets)
-            yield self._blocks.setdefault(block, None)
+            if block not in self._blocks:
+                self._blocks[block] = self._read_schedule(block)
+            schedule = self._blocks[block]
+            if schedule is not None:
+                schedules.append(schedule)
+        return schedules
+
+    def _read_schedule(self, block: Span) -> Schedule | None:
+        parts = self.read(block) if self.read else []
+        if not parts:
+            return None
+        offsets = np.concatenate([part.records.places for part in parts])
+        return self._build_repeat_schedule(concat_batches([part.batch for part in parts]), offsets)
 
     def _build_repeat_schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
         """Return the repeats of a block's rows, or None if their weights are not used as counts."""
@@ -152,37 +197,60 @@ class Counting:
             note = _IMPOSSIBLE
         elif counts is not None and self.is_stepwise and batch.size + offsets[0] < _FEWEST_STEPS:
             note = _TOO_FEW
-        self._notes.update(filter(None, [note]))
+        if note:
+            self._notes.add(note)
         self._plain_rows += batch.size if counts is None else -np.inf
         if counts is None or batch.hashes is None:
             return None
+
+        # Divide each row's count between its first occurrence and up to `most` repeats.
         most = np.clip(_BLOCK // batch.size, _FEWEST, _MOST)
         # In an unsplit batch, all rows train before the repeats, so they must have the right proportions.
         first = np.minimum(counts, 1) if self.read else counts / most
         repeats = np.minimum(np.ceil(counts - first), most).astype(int)
-        cells, _, complete = _group_rows_by_key(batch.hashes, offsets)
-        totals = np.bincount(cells, counts)
-        shares = 1 / np.maximum(totals / (_HEAVIEST * max(most, np.median(totals))), 1)[cells]
+
+        # Rows with equal features form a cell. Scale down the cells that are too heavy.
+        cells, _, cell_ends = _group_rows_by_key(batch.hashes, offsets)
+        cell_counts = np.bincount(cells, counts)
+        heaviest = _HEAVIEST * max(most, np.median(cell_counts))
+        scales = 1 / np.maximum(cell_counts / heaviest, 1)[cells]
+
+        # A row's repeats lie between its offsets `begins` and `ends`. By default, these enclose its period, which
+        # consists of the rows with the same event time.
         _, begins, ends = _group_rows_by_key(batch.event_ts_us * self.is_timed, offsets)
-        if has_tail := not _has_binary_labels(batch):
+        has_tail = not _has_binary_labels(batch)
+        if has_tail:
             # A mean label would leak into the prediction of its own row, so its repeats follow that row.
-            ends = np.minimum(ends + np.minimum(ends + 1 - begins, _TAIL), complete + 2 * _TAIL)
-            begins = complete
+            tails = np.minimum(ends + 1 - begins, _TAIL)
+            ends = np.minimum(ends + tails, cell_ends + 2 * _TAIL)
+            begins = cell_ends
             for labels in np.atleast_2d(np.asarray(batch.labels).T):  # outliers must stay rare
                 repeats[gross_outlier_mask(np.where(counts > 0, labels, np.nan))] = 0
+
+        # The kth of a row's r repeats lies at a pseudo-random position in the kth of r equal parts of that range.
         rows = np.arange(batch.size).repeat(repeats)
-        steps = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
-        phases = (steps + hash_uniform(offsets.view(np.uint64)[rows], steps)) / repeats[rows]
-        at = begins[rows] + (ends + 1 - begins)[rows] * phases
-        order = at.argsort(kind="stable")
+        k = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
+        fractions = (k + hash_uniform(offsets.view(np.uint64)[rows], k)) / repeats[rows]
+        positions = begins[rows] + (ends + 1 - begins)[rows] * fractions
+        order = positions.argsort(kind="stable")
         if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
-            order = order[at[order] < offsets[-1] + 1]
-        weighted = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
-        scored = counts / max(counts.max() / LARGEST_COUNT, 1)
-        values = np.array([scored, weighted[0]], np.float32)
-        weights = weighted[1].astype(np.float32)
-        last = np.minimum(at[order].astype(int), offsets[-1])
-        return offsets, values, replace(batch, weights=weights), rows[order], last
+            order = order[positions[order] < offsets[-1] + 1]
+
+        metric_weights = counts / max(counts.max() / LARGEST_COUNT, 1)
+        repeat_weights = scales * ((counts - first) / np.maximum(repeats, 1))
+        return Schedule(
+            offsets=offsets,
+            metric_weights=metric_weights.astype(np.float32),
+            first_weights=(scales * first).astype(np.float32),
+            rows=replace(batch, weights=repeat_weights.astype(np.float32)),
+            repeated_rows=rows[order],
+            repeat_offsets=np.minimum(positions[order].astype(int), offsets[-1]),
+        )
+
+
+def _within(span: Span, offsets: I64) -> slice:
+    """Return the slice of the ascending `offsets` that lie in a span."""
+    return slice(*offsets.searchsorted([span.begin, span.end]))
 
 
 def _has_binary_labels(batch: Batch) -> bool:

@@ -58,7 +58,8 @@ if TYPE_CHECKING:
 MEMORY_BYTES = 64 << 20
 # Batching delays a label further, because the label cannot affect predictions in the same batch. A batch ends early if
 # it would lengthen any label's delay by more than the fraction 1/_SLACK, but not before it has _LEAST_RECORDS records.
-_SLACK, _LEAST_RECORDS = 10, 64
+_SLACK = 10
+_LEAST_RECORDS = 64
 
 
 class Arrivals(NamedTuple):
@@ -84,7 +85,8 @@ class Arrivals(NamedTuple):
 
     @classmethod
     def from_batch(cls, raw: MicroBatch, delay: LabelDelay) -> Arrivals:
-        (origins, offsets), columns = raw.sources(), raw.columns
+        origins, offsets = raw.sources()
+        columns = raw.columns
         return cls(
             partitions=raw.partitions,
             spans=raw.spans,
@@ -128,6 +130,7 @@ class DelayedReader(StreamReader):
             self.slate_keys = self._slate_keys_by_arrival
         # With windows, do not apply _SLACK. A window's records must stay in one batch, and cover little time anyway.
         self._cut_at = None if self.pacing.cuts_batches else _batch_end_limit
+        # By source partition, the ascending offsets at which no label was waiting.
         self._ends: dict[str, list[int]] = {}
         self._open_count = 0
 
@@ -145,29 +148,48 @@ class DelayedReader(StreamReader):
         partitions: The source's partitions. This method adds a partition of labels for each.
         place, stop: As in StreamReader.read(), except that the labeled copies of records are not counted.
         """
-        at = min_positions(states)
-        labels = {partition_name_in_pass(name, LABELS): name for name in partitions}
-        for label, name in labels.items():
-            ends = (
-                []
-                if self.folder is None or not at.get(name)
-                else self.folder.safe_resume_offsets(name)
-            )
-            ends = [end for end in ends if end <= at.get(name, 0) or label in at]
-            # If `ends` is empty, the shards' offsets show whether an earlier run left labels pending. If so, rebuild
-            # the labels from offset 0. Otherwise all records so far were trained on, so start at the current offset.
-            has_labels = at.get(label, 0) not in (0, at.get(name, 0))
-            # Without `folder`, a label offset of 0 may mean that all labels are still pending after an interruption.
-            has_labels |= self.folder is None and not at.get(label)
-            self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
+        reached = min_positions(states)
+        # The offset at which each partition of labels begins, for a shard that has none of its records yet.
+        first_labels = {}
+        for name in partitions:
+            self._ends[name] = self._offsets_without_waiting_labels(name, reached)
             if self.folder is not None:
                 self.folder.set_safe_offsets(name, self._ends[name])
-        first = {label: self._ends[name][0] for label, name in labels.items()}
-        states = [{**state, **{n: state.get(n) or first[n] for n in first}} for state in states]
-        start = place + sum(offset for name, offset in at.items() if pass_number(name) == LABELS)
+            first_labels[partition_name_in_pass(name, LABELS)] = self._ends[name][0]
+
+        def with_label_offsets(state: Mapping[str, int]) -> dict[str, int]:
+            labels = {name: state.get(name) or first for name, first in first_labels.items()}
+            return {**state, **labels}
+
+        labels_read = sum(offset for name, offset in reached.items() if pass_number(name) == LABELS)
         # On a tie, a label comes before the records that are shown at that time.
-        stream = super().read([*labels, *partitions], states, place=start, only_uneven=only_uneven)
+        stream = super().read(
+            [*first_labels, *partitions],
+            [with_label_offsets(state) for state in states],
+            place=place + labels_read,
+            only_uneven=only_uneven,
+        )
         return stream if stop is None or only_uneven else _limit_shown_records(stream, stop - place)
+
+    def _offsets_without_waiting_labels(
+        self, partition: str, reached: Mapping[str, int]
+    ) -> list[int]:
+        """Return the offsets of a source partition from which its labels can be rebuilt. There is at least one."""
+        label_partition = partition_name_in_pass(partition, LABELS)
+        shown = reached.get(partition, 0)
+        labeled = reached.get(label_partition, 0)
+        if self.folder is not None and shown:
+            saved = self.folder.safe_resume_offsets(partition)
+            usable = [end for end in saved if end <= shown or label_partition in reached]
+            if usable:
+                return usable
+
+        # The shards' offsets show whether an earlier run left labels pending. If so, rebuild the labels from offset 0.
+        # Otherwise all records so far were trained on, so start at the current offset.
+        are_some_pending = labeled not in (0, shown)
+        # Without `folder`, a label offset of 0 may mean that all labels are still pending after an interruption.
+        may_all_be_pending = self.folder is None and not labeled
+        return [0 if are_some_pending or may_all_be_pending else shown]
 
     def _slate_keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
         """Return slate keys that include the label's arrival time, so labels that arrive apart form separate slates."""
@@ -177,11 +199,14 @@ class DelayedReader(StreamReader):
     def _partition_ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        own = [
-            {name: at for name, at in state.items() if not pass_number(name)} for state in states
+        source_states = [
+            {name: offset for name, offset in state.items() if not pass_number(name)}
+            for state in states
         ]
-        ranks = super()._partition_ranks([*map(strip_pass_suffix, partitions)], own)
-        return ranks and {name: ranks[strip_pass_suffix(name)] for name in partitions}
+        ranks = super()._partition_ranks([*map(strip_pass_suffix, partitions)], source_states)
+        if ranks is None:
+            return None
+        return {name: ranks[strip_pass_suffix(name)] for name in partitions}
 
     def _earliest_time_bound(self, partition: str) -> int:
         return super()._earliest_time_bound(strip_pass_suffix(partition))
@@ -201,6 +226,7 @@ class DelayedReader(StreamReader):
                 )
                 yield replace(timed, chunk=chunk)
             return
+
         largest = BEFORE_ALL
         for timed in self._read_label_partition(partition, begin):
             if timed.chunk.span.end > begin:
@@ -225,6 +251,7 @@ class DelayedReader(StreamReader):
             known_us, reasons = self.delay.arrival_times(chunk.columns, shown_us)
             # A label follows its own record, even in an unordered log.
             known_us = np.maximum(known_us, np.maximum(clock, shown_us) + 1)
+
             if reasons:
                 good = np.ones(len(clock), np.bool_)
                 good[list(reasons)] = False
@@ -244,6 +271,7 @@ class DelayedReader(StreamReader):
         ends = self._ends[name]
         starts = [end for end in ends if end > begin]
         starts.insert(0, max((end for end in ends if end <= begin), default=0))
+
         self._open_count += 1
         try:
             for start, end in zip(starts, [*starts[1:], None], strict=True):
@@ -256,21 +284,22 @@ class DelayedReader(StreamReader):
             self._open_count -= 1
 
     def _read_labels_between(
-        self, partition: str, at: int, end: int | None, waiting: WaitingRecords
+        self, partition: str, next_offset: int, end: int | None, waiting: WaitingRecords
     ) -> Iterator[TimedChunk]:
-        """Yield the labels of the records at offsets [at, end) in order of arrival, renumbered from offset `at`."""
+        """Yield the labels of the records at offsets [next_offset, end), renumbered in order of arrival."""
         name = strip_pass_suffix(partition)
-        reached = at
+        reached = next_offset
         clock_us = BEFORE_ALL
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
-            nonlocal at
+            nonlocal next_offset
             for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
-                chunk = EventChunk.from_rows(partition, at, rows)
-                at, known_us = chunk.span.end, delay_column(rows, KNOWN)
+                chunk = EventChunk.from_rows(partition, next_offset, rows)
+                next_offset = chunk.span.end
+                known_us = delay_column(rows, KNOWN)
                 yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
 
-        for timed, known_us, shown_us in self._read_with_label_times(name, at, end):
+        for timed, known_us, shown_us in self._read_with_label_times(name, next_offset, end):
             chunk = timed.chunk
             waiting.add(
                 chunk.columns, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk)
@@ -278,14 +307,15 @@ class DelayedReader(StreamReader):
             reached = chunk.span.end
             clock_us = int(timed.keys.max(initial=clock_us))
             yield from release_labels(clock_us, clock_us)
-        if reached == at:
+        if reached == next_offset:
             return
+
         if end is None and self.folder is not None:
             self.folder.set_safe_offsets(name, [*self._ends[name], reached])
         # Cap the remaining labels' event times at the end of the log. Later times would make the model's state expire.
         is_last = name == self._last_partition
         yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
-        for gap in chunks_for_lost_range(partition, at, reached, self.columns):
+        for gap in chunks_for_lost_range(partition, next_offset, reached, self.columns):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
     def _tie_break_keys(self, chunk: EventChunk) -> U64:
@@ -320,13 +350,18 @@ def _batch_end_limit(held: MicroBatch, size: int) -> int:
 
 def _limit_shown_records(stream: Iterator[MicroBatch], records: int) -> Iterator[MicroBatch]:
     """Yield batches until `records` records were shown, without splitting a slate."""
-    for batch in stream if records > 0 else ():
-        kinds = np.array([pass_number(name) != LABELS for name in batch.partitions])
+    if records <= 0:
+        return
+
+    for batch in stream:
+        is_source = np.array([pass_number(name) != LABELS for name in batch.partitions])
         origins = batch.origins_at(np.arange(batch.end - batch.begin))
-        before = np.append(0, np.cumsum(kinds[origins]))
+        # The number of shown records before each position in the batch, followed by their total.
+        before = np.append(0, np.cumsum(is_source[origins]))
         if before[-1] > records:
             cuts = slate_boundaries(batch)
-            if (cut := int(cuts[before[cuts - batch.begin] <= records][-1])) > batch.begin:
+            cut = int(cuts[before[cuts - batch.begin] <= records][-1])
+            if cut > batch.begin:
                 yield batch.split_at(cut)[0]
             return
         records -= int(before[-1])

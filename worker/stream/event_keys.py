@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Pull
     from trilith.ps.table.spec import TableSpec
 
-_TABLE, _WIDTH, _MARK_BITS = "@events", 3, 24
+_TABLE = "@events"
+_WIDTH = 3
+# The hash of an event's position is called its mark.
+_MARK_BITS = 24
 _US = 1_000_000
 _NO_SLOT = np.uint64(0)
 
@@ -41,7 +44,8 @@ _NO_SLOT = np.uint64(0)
 class EventKeys:
     """The deduplication keys of a batch's records, hashed from the column that identifies an event.
 
-    places: The records' ascending indices in the stream. rows: The row to store to mark each event as seen.
+    places: The records' ascending indices in the stream.
+    rows: The row to store to mark each event as seen.
     within_s: The largest time difference at which equal keys are the same event.
     are_distinct: True if the keys are known to differ from each other.
     """
@@ -57,8 +61,9 @@ class EventKeys:
         return self.subset(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
 
     def subset(self, part: slice | I64) -> EventKeys:
-        own = self.places[part], self.fids[part], self.rows[part]
-        return EventKeys(*own, self.within_s, self.are_distinct)
+        return EventKeys(
+            self.places[part], self.fids[part], self.rows[part], self.within_s, self.are_distinct
+        )
 
     def duplicate_mask(self, pull: Pull) -> Bool | None:
         """Return a mask of the duplicate events, or None if there are none.
@@ -70,28 +75,31 @@ class EventKeys:
         # then wait to get it back.
         if self.are_distinct and stored.tobytes() == bytes(stored.nbytes):
             return None
+
         marks = self.rows[:, 0]
         times_s = _decode_times_s(self.rows)
         is_near = np.abs(times_s - _decode_times_s(stored)) <= self.within_s
-        found: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
+        is_duplicate: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
+
         if not self.are_distinct:
+            # Also compare each event with the latest one in this batch that has its key and is kept.
             latest: dict[int, tuple[float, int]] = {}
             events = zip(self.fids.tolist(), marks.tolist(), times_s.tolist(), strict=True)
-            for at, (fid, mark, time_s) in enumerate(events):
+            for row, (fid, mark, time_s) in enumerate(events):
                 last_mark, last_s = latest.get(fid, (mark, time_s))
-                if found[at] or (last_mark != mark and abs(time_s - last_s) <= self.within_s):
-                    found[at] = True
+                repeats_last = last_mark != mark and abs(time_s - last_s) <= self.within_s
+                if is_duplicate[row] or repeats_last:
+                    is_duplicate[row] = True
                 else:
                     latest[fid] = mark, time_s
-        return found if found.any() else None
+        return is_duplicate if is_duplicate.any() else None
 
     def state_updates(self) -> dict[str, StateUpdate]:
         """Return the state update that marks these events as seen. For a repeated key, the last event wins."""
         keys = self
         if not self.are_distinct:
-            keys = self.subset(
-                len(self.fids) - 1 - np.unique(self.fids[::-1], return_index=True)[1]
-            )
+            _, from_end = np.unique(self.fids[::-1], return_index=True)
+            keys = self.subset(len(self.fids) - 1 - from_end)
         return {_TABLE: StateUpdate(keys.fids, keys.rows)} if len(keys.fids) else {}
 
 
@@ -99,7 +107,8 @@ class EventKeys:
 class UniqueEvents:
     """The settings for detecting duplicate events by the value of `column`.
 
-    within_s: The maximum time between duplicates, or None for no limit. missing: Strings that mean no value.
+    within_s: The maximum time between duplicates, or None for no limit.
+    missing: Strings that mean no value.
     each: The number of consecutive offsets per event, if a source expands it to several records.
     name_in_source: Returns a partition's name without the suffix that marks a repeated pass over the data.
     """
@@ -117,15 +126,17 @@ class UniqueEvents:
 
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
         """Return the deduplication keys of the records in `raw` at the ascending stream positions `places`."""
-        own, first = np.unique(places, return_index=True)
-        rows = np.searchsorted(raw.places, own)
+        record_places, first = np.unique(places, return_index=True)
+        rows = np.searchsorted(raw.places, record_places)
         column, _ = to_identifiers(raw.columns.column(self.column))
         fids = column_fids(_NO_SLOT, column, self.missing)[rows]
-        stored = np.empty((len(own), _WIDTH), np.float32)
-        stored[:, 0] = self._position_hashes(raw, own)
+
+        stored = np.empty((len(record_places), _WIDTH), np.float32)
+        stored[:, 0] = self._position_hashes(raw, record_places)
         stored[:, 1], stored[:, 2] = np.divmod(event_ts_us[first] // _US, 1 << 16)
+
         within_s = np.inf if self.within_s is None else self.within_s
-        keys = EventKeys(own, fids, stored, within_s, len(np.unique(fids)) == len(fids))
+        keys = EventKeys(record_places, fids, stored, within_s, len(np.unique(fids)) == len(fids))
         present = ~is_anonymous(fids)
         return keys if present.all() else keys.subset(np.flatnonzero(present))
 
@@ -141,11 +152,11 @@ class UniqueEvents:
 
     def _position_hashes(self, raw: MicroBatch, places: I64) -> U32:
         """Return a nonzero 24-bit hash of each event's partition and offset, the same in every data pass."""
-        at = places - raw.begin
+        indices = places - raw.begin
         names = map(self.name_in_source, raw.partitions)
         salts = np.array([xxh3_64_intdigest(name.encode()) for name in names], np.uint64)
-        events = (raw.offsets_at(at) // self.each).view(np.uint64)
-        hashes = salted_hash(salts[raw.origins_at(at)], events)
+        events = (raw.offsets_at(indices) // self.each).view(np.uint64)
+        hashes = salted_hash(salts[raw.origins_at(indices)], events)
         marks: U32 = np.maximum(hashes >> np.uint64(64 - _MARK_BITS), 1).astype(np.uint32)
         return marks
 

@@ -10,6 +10,7 @@ follow records with larger event times.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -61,19 +62,19 @@ def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> lis
 
     With n groups, each group has every nth partition. A group is read to its end before the next one begins.
     """
-    groups = -(-len(partitions) // MOST_MIXED)
-    starts = {name: rank % groups << KEY_BITS for rank, name in enumerate(partitions)}
+    groups = math.ceil(len(partitions) / MOST_MIXED)
+    starts = {name: (rank % groups) << KEY_BITS for rank, name in enumerate(partitions)}
 
     def delay(feed: MergeInput) -> MergeInput:
         start = starts[feed.partition]
         order = FilePart.from_name(strip_pass_suffix(feed.partition)).order
         if order is None or order.time:
             return feed
-        return replace(
-            feed,
-            earliest=start,
-            open=lambda at: (replace(own, keys=own.keys + start) for own in feed.open(at)),
-        )
+
+        def open_shifted(offset: int) -> Iterator[TimedChunk]:
+            return (replace(chunk, keys=chunk.keys + start) for chunk in feed.open(offset))
+
+        return replace(feed, earliest=start, open=open_shifted)
 
     return [delay(feed) for feed in feeds]
 
@@ -98,54 +99,60 @@ def merge_by_event_time(
         then calls this function.
     on_broken: Called as soon as a partition of a live stream fails.
     """
-    if wait is not None:
+    is_live = wait is not None
+    if is_live:
         most_open = len(feeds)
-    waiting = sorted(
-        (_Buffer(rank, feed) for rank, feed in enumerate(feeds)),
-        key=lambda reading: (reading.feed.earliest, reading.rank),
-        reverse=True,
-    )
+
+    # The partitions that the merge has not reached yet. The next one is last.
+    upcoming = [_Buffer(rank, feed) for rank, feed in enumerate(feeds)]
+    upcoming.sort(key=attrgetter("start"), reverse=True)
     active: list[_Buffer] = []
     failures: list[SourceError] = []
     try:
-        while active or waiting or wait is not None:
-            if waiting and not active:
-                active.append(waiting.pop())
+        while active or upcoming or is_live:
+            if upcoming and not active:
+                active.append(upcoming.pop())
             active = _refill_buffers(active, most_open, waiting_records, failures)
-            while wait is not None and failures:
-                failure = failures.pop()
-                logger.error("%s; continuing with the other partitions", failure)
-                if on_broken is not None:
-                    on_broken(failure)
-            ready = [reading for reading in active if not reading.is_quiet]
-            if not ready and waiting:
-                active.append(waiting.pop())
-                continue
+            if is_live:
+                _report_and_clear(failures, on_broken)
+
+            ready = [buffer for buffer in active if not buffer.is_quiet]
             if not ready:
-                if wait is not None:
+                if upcoming:
+                    active.append(upcoming.pop())
+                elif wait is not None:
                     yield None
                     if not wait():
                         return
                 continue
-            limit = min((int(reading.sort_keys[-1]), reading.rank) for reading in ready)
-            if waiting and (waiting[-1].feed.earliest, waiting[-1].rank) < limit:
+
+            # The order is known only up to the end of the buffer that runs out first.
+            limit = min((int(buffer.sort_keys[-1]), buffer.rank) for buffer in ready)
+            if upcoming and upcoming[-1].start < limit:
                 # Merge up to the next partition's earliest time, then open that partition.
-                limit = (waiting[-1].feed.earliest, waiting[-1].rank)
-                active.append(waiting.pop())
-            parts = [
-                (reading, count)
-                for reading in ready
-                if (count := reading.count_records_up_to(limit))
-            ]
-            if parts:
-                piece = _merge_chunks(parts, place)
+                limit = upcoming[-1].start
+                active.append(upcoming.pop())
+
+            piece = _merge_up_to(limit, ready, place)
+            if piece is not None:
                 place = piece.end
                 yield piece
     finally:
-        for reading in active:
-            reading.close()
+        for buffer in active:
+            buffer.close()
+
     if failures:
         raise failures[0] if len(failures) == 1 else BrokenPartitionsError(failures)
+
+
+def _report_and_clear(
+    failures: list[SourceError], on_broken: Callable[[SourceError], object] | None
+) -> None:
+    while failures:
+        failure = failures.pop()
+        logger.error("%s; continuing with the other partitions", failure)
+        if on_broken is not None:
+            on_broken(failure)
 
 
 def _refill_buffers(
@@ -153,23 +160,27 @@ def _refill_buffers(
 ) -> list[_Buffer]:
     """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
-    slots = most_open - sum(reading.is_open for reading in active)
+    slots = most_open - sum(buffer.is_open for buffer in active)
+
     filled = []
-    for reading in active:
-        was_open = reading.is_open
+    for buffer in active:
+        was_open = buffer.is_open
         try:
-            if reading.fill(None if was_open or slots > 0 else budget):
-                filled.append(reading)
+            if buffer.fill(None if was_open or slots > 0 else budget):
+                filled.append(buffer)
         except SourceError as error:
             failures.append(error)
-        slots -= reading.is_open - was_open
+        slots -= buffer.is_open - was_open
     return filled
 
 
 class _Buffer:
+    """The records of one partition that are read but not yet merged. `rank` breaks ties between partitions."""
+
     def __init__(self, rank: int, feed: MergeInput) -> None:
         self.rank = rank
         self.feed = feed
+        self.start = (feed.earliest, rank)
         self.position = feed.begin
         # Whether the last poll returned no records.
         self.is_quiet = False
@@ -202,6 +213,7 @@ class _Buffer:
             if self._waiting and self._waiting.pop().chunk.is_idle_marker:
                 self.is_quiet = True
                 return True
+
             if self._chunks is None:
                 self._chunks = self.feed.open(self.position)
             if budget is None:
@@ -242,33 +254,45 @@ class _Buffer:
         self._chunks = None
 
 
-def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatch:
-    parts = sorted(parts, key=lambda part: part[0].rank)
-    offsets = tuple(reading.position for reading, _ in parts)
-    keys = (
-        np.concatenate([reading.sort_keys[:count] for reading, count in parts])
-        if len(parts) > 1
-        else None
-    )
-    taken = [reading.take(count) for reading, count in parts]
-    if keys is None:
-        return MicroBatch.from_chunk(taken[0].chunk, taken[0].event_ts_us, place)
+def _merge_up_to(
+    limit: tuple[int, int], buffers: Sequence[_Buffer], place: int
+) -> MicroBatch | None:
+    """Take the records up to `limit` from the buffers, and return them in order, or None if there are none."""
+    counts = {}
+    for buffer in sorted(buffers, key=attrgetter("rank")):
+        if count := buffer.count_records_up_to(limit):
+            counts[buffer] = count
+    if not counts:
+        return None
+    if len(counts) == 1:
+        buffer, count = counts.popitem()
+        only = buffer.take(count)
+        return MicroBatch.from_chunk(only.chunk, only.event_ts_us, place)
+
+    offsets = tuple(buffer.position for buffer in counts)
+    keys = np.concatenate([buffer.sort_keys[:count] for buffer, count in counts.items()])
+    taken = [buffer.take(count) for buffer, count in counts.items()]
+
+    # Each offset gets a position in the merged stream, even if its record is invalid or skipped.
     order = np.argsort(keys, kind="stable")
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
-    rows = []
+
+    row_places_by_part = []
     invalid_records = []
     start = 0
     for part in taken:
         span = part.chunk.span
-        own = places[start : start + span.end - span.begin]
-        rows.append(own[part.chunk.offsets - span.begin])
+        part_places = places[start : start + span.end - span.begin]
+        row_places_by_part.append(part_places[part.chunk.offsets - span.begin])
         invalid_records += [
-            InvalidRecord(int(own[r.offset - span.begin]), r) for r in part.chunk.rejected
+            InvalidRecord(int(part_places[record.offset - span.begin]), record)
+            for record in part.chunk.rejected
         ]
-        start += len(own)
-    found = np.concatenate(rows)
-    by_place = np.argsort(found)
+        start += len(part_places)
+
+    row_places = np.concatenate(row_places_by_part)
+    by_place = np.argsort(row_places)
     origins: I32 = np.repeat(
         np.arange(len(taken), dtype=np.int32),
         [part.chunk.span.end - part.chunk.span.begin for part in taken],
@@ -280,7 +304,7 @@ def _merge_chunks(parts: Sequence[tuple[_Buffer, int]], place: int) -> MicroBatc
         partitions=tuple(part.chunk.span.partition for part in taken),
         offsets=offsets,
         origins=origins[order],
-        places=found[by_place],
+        places=row_places[by_place],
         columns=columns.take(by_place),
         event_ts_us=np.concatenate([part.event_ts_us for part in taken])[by_place],
         invalid_records=sorted(invalid_records, key=attrgetter("place")),

@@ -81,9 +81,9 @@ class MicroBatch:
             skipped=chunk.skipped,
         )
 
-    def origins_at(self, at: I64) -> I32:
-        """Return the partition of each record in `at`, as an index into `partitions`. Record 0 is the batch's first."""
-        return np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
+    def origins_at(self, indices: I64) -> I32:
+        """Return the partition of each of these records, as an index into `partitions`. Record 0 is the batch's first."""
+        return np.zeros(len(indices), np.int32) if self.origins is None else self.origins[indices]
 
     def partitions_at(self, places: I64) -> I64 | None:
         """Return the partition's rank (see `ranks`) for each record at `places`, or None if the batch has no ranks."""
@@ -120,17 +120,16 @@ class MicroBatch:
     def partition_and_offset_at(self, place: int) -> tuple[str, int]:
         """Return the partition and offset of the record at a position in the merged stream."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
-        return self.partitions[number], self.offsets[number] + self._partition_counts_before(place)[
-            number
-        ]
+        earlier_records = self._partition_counts_before(place)[number]
+        return self.partitions[number], self.offsets[number] + earlier_records
 
     def sources(self) -> tuple[I32, I64]:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
-        at = self.places - self.begin
-        numbers = self.origins_at(at)
+        indices = self.places - self.begin
+        numbers = self.origins_at(indices)
         if OFFSET in self.columns.schema.names:
             return numbers, delay_column(self.columns, OFFSET)
-        return numbers, self.offsets_at(at)
+        return numbers, self.offsets_at(indices)
 
     def file_records(self) -> I64:
         """Return each row's original record number in its file, or -1 for the rows of a file that is not shuffled."""
@@ -148,12 +147,9 @@ class MicroBatch:
         """Split the batch in two at a stream position, without copying. Records must not be exploded yet."""
         row = int(np.searchsorted(self.places, place))
         cut = place - self.begin
-        invalid_records = [
-            invalid_record
-            for invalid_record in self.invalid_records
-            if invalid_record.place < place
-        ]
+        invalid_records = [invalid for invalid in self.invalid_records if invalid.place < place]
         skipped = cut - row - len(invalid_records) if self.skipped else 0
+
         before = replace(
             self,
             end=place,
@@ -165,6 +161,7 @@ class MicroBatch:
             skipped=skipped,
             slates=self.slate_starts_at(slice(row)),
         )
+
         after = replace(
             self,
             begin=place,
@@ -188,59 +185,61 @@ class MicroBatch:
         """
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
-        invalid_records = np.searchsorted(
-            [invalid_record.place for invalid_record in self.invalid_records], cuts
-        ).tolist()
-        offsets = self._offsets_at(cuts).tolist()
+        invalid_places = [invalid.place for invalid in self.invalid_records]
+        invalid_cuts = np.searchsorted(invalid_places, cuts).tolist()
+        offsets = self._all_partition_offsets(cuts).tolist()
+
         for i, (begin, end) in enumerate(pairwise(cuts.tolist())):
-            own = slice(rows[i], rows[i + 1])
-            bad = self.invalid_records[invalid_records[i] : invalid_records[i + 1]]
-            count = own.stop - own.start
+            part_rows = slice(rows[i], rows[i + 1])
+            bad = self.invalid_records[invalid_cuts[i] : invalid_cuts[i + 1]]
+            count = part_rows.stop - part_rows.start
+            records = slice(begin - self.begin, end - self.begin)
             part = MicroBatch(
                 begin=begin,
                 end=end,
                 partitions=self.partitions,
                 offsets=tuple(offsets[i]),
-                origins=None
-                if self.origins is None
-                else self.origins[begin - self.begin : end - self.begin],
-                places=self.places[own],
-                columns=self.columns.slice(own.start, count),
-                event_ts_us=self.event_ts_us[own],
+                origins=None if self.origins is None else self.origins[records],
+                places=self.places[part_rows],
+                columns=self.columns.slice(part_rows.start, count),
+                event_ts_us=self.event_ts_us[part_rows],
                 invalid_records=bad,
                 skipped=end - begin - count - len(bad),
             )
-            yield own, part
+            yield part_rows, part
 
-    def offsets_at(self, at: I64) -> I64:
-        """Return the partition offsets of the records at the ascending indices `at`."""
+    def offsets_at(self, indices: I64) -> I64:
+        """Return the partition offsets of the records at these ascending indices."""
         if self.origins is None:
-            return self.offsets[0] + at
-        numbers = self.origins[at]
-        offsets = np.empty(len(at), np.int64)
+            return self.offsets[0] + indices
+        numbers = self.origins[indices]
+        offsets = np.empty(len(indices), np.int64)
         for number, begin in enumerate(self.offsets):
-            own = np.flatnonzero(self.origins == number)
+            of_partition = np.flatnonzero(self.origins == number)
             chosen = numbers == number
-            offsets[chosen] = begin + np.searchsorted(own, at[chosen])
+            offsets[chosen] = begin + np.searchsorted(of_partition, indices[chosen])
         return offsets
 
     def rows_from_offsets(self, positions: Positions) -> I64:
         """Return the rows whose records lie at or after the given offset of their partition."""
-        at = self.places - self.begin
+        indices = self.places - self.begin
         first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
-        return np.flatnonzero(self.offsets_at(at) >= first[self.origins_at(at)])
+        return np.flatnonzero(self.offsets_at(indices) >= first[self.origins_at(indices)])
 
     def select_rows(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
         if len(rows) == len(self.places):
             return self
+
         first = int(rows[0]) if len(rows) else 0
-        if not len(rows) or rows[-1] - first == len(rows) - 1:
+        is_contiguous = not len(rows) or rows[-1] - first == len(rows) - 1
+        if is_contiguous:
             columns = self.columns.slice(first, len(rows))
         else:
             chosen = np.zeros(len(self.places), np.bool_)
             chosen[rows] = True
             columns = filter_rows(self.columns, chosen)
+
         has_lists = self.items is not None or (self.places[1:] == self.places[:-1]).any()
         return replace(
             self,
@@ -260,7 +259,8 @@ class MicroBatch:
         """
         if not reasons:
             return self
-        found = []
+
+        added = []
         in_file = self.file_records()
         rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
         for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
@@ -273,9 +273,10 @@ class MicroBatch:
                 None if values is None else values.get(row),
                 None if in_file[row] < 0 else int(in_file[row]),
             )
-            found.append(InvalidRecord(place, record))
+            added.append(InvalidRecord(place, record))
+
         kept = self.select_rows(np.flatnonzero(~np.isin(self.places, rejected)))
-        invalid_records = sorted([*self.invalid_records, *found], key=attrgetter("place"))
+        invalid_records = sorted([*self.invalid_records, *added], key=attrgetter("place"))
         items = None if self.items is None else kept.items  # no record lost only some of its rows
         return replace(kept, items=items, invalid_records=invalid_records)
 
@@ -289,14 +290,15 @@ class MicroBatch:
         kept = self.select_rows(np.flatnonzero(~is_skipped))
         return replace(kept, skipped=self.skipped + int(is_skipped.sum()))
 
-    def _offsets_at(self, places: I64) -> I64:
+    def _all_partition_offsets(self, places: I64) -> I64:
+        """Return every partition's offset at each stream position, as int64[places, partitions]."""
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))
         if self.origins is None:
             offsets[:, 0] += places - self.begin
         else:
             for number in range(len(self.partitions)):
-                own = np.flatnonzero(self.origins == number)
-                offsets[:, number] += np.searchsorted(own, places - self.begin)
+                of_partition = np.flatnonzero(self.origins == number)
+                offsets[:, number] += np.searchsorted(of_partition, places - self.begin)
         return offsets
 
     def _partition_counts_before(self, place: int) -> list[int]:
@@ -312,20 +314,24 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
     filled = [batch for batch in batches if batch.begin < batch.end] or list(batches[:1])
     if len(filled) == 1:
         return filled[0]
+
     first = filled[0]
     offsets: Positions = {}
     for batch in filled:
         for partition, offset in zip(batch.partitions, batch.offsets, strict=True):
             offsets.setdefault(partition, offset)
-    numbers = {partition: number for number, partition in enumerate(offsets)}
+
+    origins = None
+    if len(offsets) != 1:
+        numbers = {partition: number for number, partition in enumerate(offsets)}
+        origins = np.concatenate([_renumber_partitions(batch, numbers) for batch in filled])
+
     return MicroBatch(
         begin=first.begin,
         end=filled[-1].end,
         partitions=tuple(offsets),
         offsets=tuple(offsets.values()),
-        origins=None
-        if len(offsets) == 1
-        else np.concatenate([_renumber_partitions(b, numbers) for b in filled]),
+        origins=origins,
         places=np.concatenate([batch.places for batch in filled]),
         columns=concat_batches(
             [b.columns for b in filled if b.columns.num_rows] or [first.columns]
@@ -340,7 +346,7 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
 
 
 def _renumber_partitions(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
-    own = np.array([numbers[partition] for partition in batch.partitions], np.int32)
+    new_numbers = np.array([numbers[partition] for partition in batch.partitions], np.int32)
     if batch.origins is None:
-        return np.full(batch.end - batch.begin, own[0], np.int32)
-    return own[batch.origins]
+        return np.full(batch.end - batch.begin, new_numbers[0], np.int32)
+    return new_numbers[batch.origins]

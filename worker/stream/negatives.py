@@ -24,9 +24,9 @@ def sampled_rows(records: MicroBatch, labels: F32, rate: float) -> I64:
 
 def row_position_hashes(records: MicroBatch) -> U64:
     """Return a hash of each row's partition, offset and index within its record, uint64[n]."""
-    at = records.places - records.begin
+    indices = records.places - records.begin
     names = np.array([xxh3_64_intdigest(name.encode()) for name in records.partitions], np.uint64)
-    salts = names[records.origins_at(at)]
-    offsets = records.offsets_at(at)
-    within = np.arange(len(at)) - np.searchsorted(at, at)
+    salts = names[records.origins_at(indices)]
+    offsets = records.offsets_at(indices)
+    within = np.arange(len(indices)) - np.searchsorted(indices, indices)
     return salted_hash(salted_hash(salts, offsets.view(np.uint64)), within.view(np.uint64))

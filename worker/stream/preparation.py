@@ -117,6 +117,7 @@ class PreparedBatch:
         starts = records.slate_starts
         if records.slates is None and (starts[1:] != starts[:-1]).all():
             return None
+        # Each replayed example gets its own negative number.
         return np.append(starts, -1 - np.arange(self.replayed))
 
     @property
@@ -131,9 +132,9 @@ class PreparedBatch:
         """A view of the batch without the older examples that train.replay appended."""
         if not self.replayed and self.counts is None:
             return self
-        own = self.batch.slice(slice(0, self.batch.size - self.replayed), self.batch.spans)
-        own = own if self.counts is None else replace(own, weights=self.counts)
-        return replace(self, batch=own, replayed=0, counts=None)
+        batch = self.batch.slice(slice(0, self.batch.size - self.replayed), self.batch.spans)
+        batch = batch if self.counts is None else replace(batch, weights=self.counts)
+        return replace(self, batch=batch, replayed=0, counts=None)
 
     def select_examples(self, rows: I64) -> PreparedBatch:
         """Return a copy that trains only on `rows` and on the replayed examples. All records still update state."""
@@ -141,6 +142,7 @@ class PreparedBatch:
         seen = self.seen
         if seen is not None:
             seen = seen._replace(learned=seen.training_rows[kept])
+
         records = self.records.select_rows(rows)
         batch = select_rows(self.batch, kept)
         if self.batch.names is not None and batch.size:  # keep the strings of the remaining IDs
@@ -166,12 +168,12 @@ class PreparedBatch:
         """
         keys = self.keys
         for rows, part in self.records.split_every(n):
-            own = None if keys is None else keys.slice_by_position(part.begin, part.end)
+            part_keys = None if keys is None else keys.slice_by_position(part.begin, part.end)
             batch = self.batch.slice(rows, part.spans)
             seen = None
             if self.seen is not None and batch.size:
                 seen = CountedExamples(batch, part.slate_starts, part.places)
-            yield PreparedBatch(part, batch, keys=own, seen=seen, notes=self.notes)
+            yield PreparedBatch(part, batch, keys=part_keys, seen=seen, notes=self.notes)
 
 
 def prepare_batches(
@@ -194,9 +196,10 @@ def prepare_batches(
     preparer = _Preparer(examples, clock, unique, delay)
     for raw, prepared in preparer.prepare_stream(stream, size_at):
         if keeps_raw:
-            own = prepared.records
-            if (raw.begin, raw.end) != (own.begin, own.end):
-                raw = raw.split_at(own.begin)[1].split_at(own.end)[0]
+            records = prepared.records
+            if (raw.begin, raw.end) != (records.begin, records.end):
+                _, raw = raw.split_at(records.begin)
+                raw, _ = raw.split_at(records.end)
             prepared = replace(prepared, raw=raw)
         yield prepared if examples.sampling is None else _downsample(prepared, examples.sampling)
 
@@ -215,18 +218,22 @@ def classify_records(
     is_plain_stream = arrivals is None and not is_tallied(columns)
     if is_plain_stream and not matches_rule.any():
         return None
+
     kinds = tally_kinds(columns)
     if not examples.features.counts_actions:  # only examples update this job's state
         kinds[is_kind(kinds, Kind.JOINED)] = Kind.EXAMPLE
     if examples.label.has_events:  # a feed trains on these events, so it reports the invalid ones
         kinds[is_kind(kinds, Kind.OUTSIDE)] = Kind.EXAMPLE
+
     is_example = may_be_update = has_effect(kinds, Effect.IS_EXAMPLE)
     if arrivals is not None:
         is_labeled = arrivals.is_labeled[arrivals.rows_at_positions(records.places)]
         unlabeled = np.where(is_kind(kinds, Kind.OUTSIDE), Kind.UNLABELED_OUTSIDE, Kind.UNLABELED)
         kinds[is_example] = np.where(is_labeled, Kind.LATE_LABEL, unlabeled)[is_example]
         may_be_update = is_example & ~is_labeled
-    if len(rows := np.flatnonzero(may_be_update & matches_rule)):
+
+    rows = np.flatnonzero(may_be_update & matches_rule)
+    if len(rows):
         # A match has no value in the label's column. It is still an example if its label is computed from another
         # column, or if positive_if accepts an empty value. So it is a catalog update only if it is no valid example.
         matched = records.select_rows(rows)
@@ -259,18 +266,26 @@ class _Preparer:
             if self._delay is not None:
                 arrivals = Arrivals.from_batch(raw, self._delay)
                 yield raw, _keep_labeled(self._prepare(raw, arrivals), arrivals)
-            elif (
-                size_at is None
-                or raw.is_grown
-                or raw.end - raw.begin <= (batch_size := size_at(raw.begin))
-            ):
+            elif size_at is None or raw.is_grown:
                 yield raw, self._prepare(raw)
-            elif (whole := self._prepare_together(raw)) is None:
-                for _, part in raw.split_every(batch_size):
-                    yield part, self._prepare(part)
             else:
-                for piece in whole.split_every(batch_size):
-                    yield raw, piece
+                yield from self._prepare_and_split(raw, size_at(raw.begin))
+
+    def _prepare_and_split(
+        self, raw: MicroBatch, batch_size: int
+    ) -> Iterator[tuple[MicroBatch, PreparedBatch]]:
+        """Yield the batches of a micro-batch in which the reader may have combined several."""
+        if raw.end - raw.begin <= batch_size:
+            yield raw, self._prepare(raw)
+            return
+
+        whole = self._prepare_together(raw)
+        if whole is None:
+            for _, part in raw.split_every(batch_size):
+                yield part, self._prepare(part)
+        else:
+            for piece in whole.split_every(batch_size):
+                yield raw, piece
 
     def _prepare_together(self, raw: MicroBatch) -> PreparedBatch | None:
         """Prepare several batches as one, or return None if the result would depend on where they are split.
@@ -294,6 +309,7 @@ class _Preparer:
         retimed = 0
         if (records.event_ts_us < 0).any():
             records, retimed = correct_event_times(records)
+
         kinds = classify_records(records, examples, self._update_rule, arrivals)
         counters = None
         updates = None
@@ -302,21 +318,26 @@ class _Preparer:
             if examples.label.loss.heads and is_kind(kinds, Kind.FINAL_LABEL).any():
                 notes.append(_ONLY_THE_CLICK)
             records, kinds, counters, updates = self._split_off_state_records(records, kinds)
+
         records, assembled = self._assemble_examples(records, kinds)
         batch = assembled.batch
         keys = None
-        seen = None
         if self._unique is not None:
             is_new = ~batch.is_kind(Kind.LATE_LABEL)
             keys = self._unique.keys(raw, records.places[is_new], batch.event_ts_us[is_new])
-        if features.is_stateful or features.selection or updates or arrivals is not None:
+
+        seen = None
+        uses_state = features.is_stateful or features.selection or updates or arrivals is not None
+        if uses_state:
             seen = self._count_examples(records, assembled, counters)
-            seen = seen if updates is None else updates.insert_into(seen)
+            if updates is not None:
+                seen = updates.insert_into(seen)
             if raw.ranks is not None:
                 seen = seen._replace(
                     batch=replace(seen.batch, ranks=raw.partitions_at(seen.places))
                 )
             seen = seen if seen.batch.size else None
+
         notes = [*assembled.notes, *(updates.notes if updates else ()), *notes]
         return PreparedBatch(
             records, batch, retimed, keys=keys, seen=seen, updates=updates, notes=notes
@@ -335,12 +356,14 @@ class _Preparer:
         updates = None
         is_example = has_effect(kinds, Effect.IS_EXAMPLE)
         is_update = is_kind(kinds, Kind.CATALOG_UPDATE)
+
         if is_update.any():
             listed = records.select_rows(np.flatnonzero(is_update))
             updates, checked = state_records.assemble_catalog_updates(
                 listed, self._event_times(listed), examples
             )
             records = replace(records, invalid_records=checked.invalid_records)
+
         features = examples.features
         has_state = features.is_stateful or features.selection or updates
         is_counted = has_state and features.counts_actions
@@ -355,7 +378,8 @@ class _Preparer:
 
     def _event_times(self, records: MicroBatch) -> I64:
         """Return the records' event times. A stream without timestamps derives them from the positions."""
-        if isinstance(clock := self._examples.event_time, OffsetClock):
+        clock = self._examples.event_time
+        if isinstance(clock, OffsetClock):
             return clock.event_times_us(records.places)
         return records.event_ts_us
 
@@ -372,10 +396,12 @@ class _Preparer:
         assembled = examples.assemble(
             records.columns, event_ts_us, records.spans, self._clock.now_us(), kinds
         )
+
         good = records
         batch = assembled.batch
         numbers = assembled.numbers
-        if bad_rows := assembled.bad_rows:
+        bad_rows = assembled.bad_rows
+        if bad_rows:
             may_skip = np.zeros(len(records.places), np.bool_)
             if kinds is not None:
                 may_skip = has_effect(kinds, Effect.SKIPPED_IF_INVALID)
@@ -387,6 +413,7 @@ class _Preparer:
             kept = np.isin(np.delete(records.places, [bad.row for bad in bad_rows]), good.places)
             batch = select_rows(batch, np.flatnonzero(kept))
             numbers = None if numbers is None else numbers[kept]
+
         is_timed = not isinstance(examples.event_time, OffsetClock)
         names = None
         if examples.named:
@@ -410,12 +437,14 @@ class _Preparer:
             numbers=assembled.numbers,
             has_drawn_negatives=features.drawn is not None,
         )
+
         if counters is not None:
             return seen.without_kind(Kind.JOINED).followed_by(counters)
         if batch.size and not are_slates_contiguous(seen.groups):
             seen = seen.with_reads_at_slate_starts()
         elif self._delay is None:
             return seen
+
         # Hide the labels of records that only read state or count a view. A binary label becomes 0, a numeric one NaN.
         is_numeric = features.pair_counts and features.pair_counts.shares
         return seen.with_outcomes_hidden(np.nan if is_numeric else 0.0)
@@ -426,6 +455,7 @@ def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> Prepared
     labels = prepared.batch.labels
     if labels is None or not prepared.batch.size:
         return replace(prepared, batch=replace(prepared.batch, sampling=sampling))
+
     rows = sampled_rows(prepared.records, labels, sampling.rate)
     kept = prepared.select_examples(rows)
     weights = kept.batch.weights
@@ -464,27 +494,30 @@ def correct_event_times(records: MicroBatch) -> tuple[MicroBatch, int]:
     is_timed = times != NO_TIME
     if not is_timed.any():
         return records.reject(dict.fromkeys(range(len(is_timed)), TOO_FAR_AHEAD)), 0
-    own = np.where(is_timed, np.arange(len(is_timed)), int(is_timed.argmax()))
+
+    first_timed = int(is_timed.argmax())
+    source_rows = np.maximum.accumulate(np.where(is_timed, np.arange(len(is_timed)), first_timed))
     retimed = int(np.count_nonzero(records.event_ts_us < 0))
-    return replace(records, event_ts_us=times[np.maximum.accumulate(own)]), retimed
+    return replace(records, event_ts_us=times[source_rows]), retimed
 
 
 def explode_records(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
     """Expand each record to one row per example. Records without an example are rejected."""
-    found = spec.explode(records.columns)
-    reasons = {row: rejection.reason for row, rejection in found.rejections.items()}
+    exploded = spec.explode(records.columns)
+    reasons = {row: rejection.reason for row, rejection in exploded.rejections.items()}
     values = {
         row: format_scalar(records.columns.column(rejection.column)[row])
-        for row, rejection in found.rejections.items()
+        for row, rejection in exploded.rejections.items()
     }
-    columns = found.columns
+
+    columns = exploded.columns
     if SHOWN_AT in records.columns.schema.names:
-        kept = (delay_column(records.columns, name)[found.records] for name in COLUMNS)
+        kept = (delay_column(records.columns, name)[exploded.records] for name in COLUMNS)
         columns = with_delay_columns(columns, *kept)
     return replace(
         records.reject(reasons, values),
-        places=records.places[found.records],
+        places=records.places[exploded.records],
         columns=columns,
-        event_ts_us=records.event_ts_us[found.records],
-        slates=records.slate_starts_at(found.records),
+        event_ts_us=records.event_ts_us[exploded.records],
+        slates=records.slate_starts_at(exploded.records),
     )

@@ -63,7 +63,9 @@ if TYPE_CHECKING:
 
 # While a live stream is idle, the reader checks every _QUIET_S seconds whether it should stop. After _IDLE_WAITS checks,
 # the interval becomes _IDLE_S seconds.
-_QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
+_QUIET_S = 0.02
+_IDLE_S = 0.1
+_IDLE_WAITS = 50
 # How many times to try to reread records that a lagging shard lacks. These attempts take at least 2.5 minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
@@ -146,14 +148,16 @@ class StreamReader:
         self._size_at = self.size_at or (lambda _: self.batch_size)
         # A subclass may set this to end batches early. It is the `cut_at` argument of iter_slate_batches().
         self._cut_at: Callable[[MicroBatch, int], int] | None = None
-        is_single = self.slate_keys or self.sizes or self.at_once == 1
+
+        combines_batches = self.at_once != 1 and not self.slate_keys and not self.sizes
         self._batching_rules = BatchingRules(
             self._event_times,
-            self._size_at if is_single else lambda _: self.batch_size * self.at_once,
+            (lambda _: self.batch_size * self.at_once) if combines_batches else self._size_at,
             self.sizes,
-            self.density if is_single else None,
+            None if combines_batches else self.density,
             self.pass_number,
         )
+
         self._earliest: dict[str, int] = {}
         self._context = TimeContext((self.clock or SystemClock()).now_us, self._first_event_times)
         self._first_times_us: list[int] = []
@@ -173,38 +177,42 @@ class StreamReader:
         Records that some shard has applied but that can no longer be read are rejected. Raises
         ingest.errors.SourceError for an unreadable partition after the others have ended.
 
-        partitions: The partition names, in tie-breaking order. states: Each shard's offsets (0 if absent).
-        place: The number to give the first record. stop: The record number at which to end.
+        partitions: The partition names, in tie-breaking order.
+        states: Each shard's offsets (0 if absent).
+        place: The number to give the first record.
+        stop: The record number at which to end.
         only_uneven: Read only the records that some shards have applied and others have not.
         """
         failures: list[SourceError] = []
         ranks = self._partition_ranks(partitions, states)
-        at = {name: min((state.get(name, 0) for state in states), default=0) for name in partitions}
+        begins = {
+            name: min((state.get(name, 0) for state in states), default=0) for name in partitions
+        }
+
+        # First, read the records that only some shards have applied.
         for limits in catch_up_offsets(partitions, states):
-            reached = dict(at)
+            reached = dict(begins)
             for batch in self._read_between_offsets(
-                at, limits, place, stop=None, failures=failures
+                begins, limits, place, stop=None, failures=failures
             ):
                 reached.update((span.partition, span.end) for span in batch.spans)
                 place = batch.end
                 yield replace(batch, ranks=ranks)
+
+            # The lagging shards must also advance past the records that could not be read again.
             for name in partitions:
                 for begin in range(reached[name], limits[name], self.batch_size):
-                    lost = self._lost_records_batch(
-                        name, begin, min(begin + self.batch_size, limits[name]), place
-                    )
+                    end = min(begin + self.batch_size, limits[name])
+                    lost = self._lost_records_batch(name, begin, end, place)
                     place = lost.end
                     yield lost
-            at = dict(limits)
+            begins = dict(limits)
+
         if not only_uneven:
-            with closing(
-                self._read_between_offsets(
-                    at, limits=None, place=place, stop=stop, failures=failures
-                )
-            ) as rest:
-                yield from (
-                    rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
-                )
+            rest = self._read_between_offsets(begins, None, place, stop, failures)
+            with closing(rest):
+                for batch in rest:
+                    yield batch if ranks is None else replace(batch, ranks=ranks)
         elif self.source.is_live and self.on_broken is not None:
             # This call only brought all shards to the same offsets for a barrier. A live job must continue afterwards,
             # even without an unreadable partition, so report the failures instead of raising them.
@@ -254,6 +262,7 @@ class StreamReader:
         ]
         if len(begins) > MOST_MIXED:
             feeds = mix_in_groups(feeds, list(begins))
+
         wait = self._wait_for_records if self.source.is_live and limits is None else None
         pieces = merge_by_event_time(
             feeds, place, most_open=self._most_open, wait=wait, on_broken=self.on_broken
@@ -265,14 +274,16 @@ class StreamReader:
             pieces = self.pacing.cut(pieces, self._batching_rules)
             if self.pacing.cuts_batches and self._batching_rules.density is not None:
                 density = None  # cut() has already applied this limit, and its batches must not be split again
+
         try:
-            size_at, sizes = self._size_at, self.sizes
             if self.slate_keys is not None or self._cut_at is not None or density is not None:
                 yield from iter_slate_batches(
-                    pieces, size_at, stop, sizes, self._cut_at, density, self.at_once
+                    pieces, self._size_at, stop, self.sizes, self._cut_at, density, self.at_once
                 )
-                return
-            yield from iter_batches(pieces, place, size_at, stop, sizes, self.at_once)
+            else:
+                yield from iter_batches(
+                    pieces, place, self._size_at, stop, self.sizes, self.at_once
+                )
         except SourceError as error:
             failures.append(error)
 
@@ -299,24 +310,25 @@ class StreamReader:
                 chunks = self.source.skim(partition, offset, self.skim)
             return _check_no_gaps(chunks, partition, offset)
 
-        patient: Callable[[int], Iterator[EventChunk]] = read_from
+        read: Callable[[int], Iterator[EventChunk]] = read_from
         if self.source.is_live:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
-            patient = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
+            read = partial(read_with_retries, read_from, partition, most_attempts=most_attempts)
+
         for chunk in iter_timed_chunks(
-            patient, begin, self.event_time, self.max_jump_us, self._context, self.skim
+            read, begin, self.event_time, self.max_jump_us, self._context, self.skim
         ):
             if limit is not None and chunk.chunk.is_idle_marker:
                 if chunk.chunk.is_silent and self.source.is_live and self._wait_for_records():
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
+
             # Go back to the short wait (_QUIET_S) in two cases:
             # - The source's server does not respond. Retries are a number of waits apart, so long waits delay them.
             # - Records have arrived in a job with windows. Other workers now wait until this one reports being idle.
             # Otherwise a long wait is harmless, because new records end it early.
-            if chunk.chunk.is_silent or (
-                self.pacing.cuts_batches and not chunk.chunk.is_idle_marker
-            ):
+            are_others_waiting = self.pacing.cuts_batches and not chunk.chunk.is_idle_marker
+            if chunk.chunk.is_silent or are_others_waiting:
                 self._wait_count = 0
             yield chunk.slice_offsets(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
@@ -324,15 +336,16 @@ class StreamReader:
 
     def _start_times(self, partitions: Sequence[str]) -> Positions:
         """Return each partition's earliest plausible event time, at which the merge will open the partition."""
-        found = {name: self._earliest_time_bound(name) for name in partitions}
-        before = BEFORE_ALL
-        for name in sorted(found, key=found.__getitem__):
-            if self.max_jump_us is not None and found[name] - before > self.max_jump_us:
+        starts_us = {name: self._earliest_time_bound(name) for name in partitions}
+        previous_us = BEFORE_ALL
+        for name in sorted(starts_us, key=starts_us.__getitem__):
+            if self.max_jump_us is not None and starts_us[name] - previous_us > self.max_jump_us:
                 # The partition seems to begin long after the others, but its first event times may be wrong. Use its
                 # first plausible time if that is earlier, so that the merge does not open the partition too late.
-                found[name] = self._earliest[name] = min(found[name], self._first_plausible(name))
-            before = max(before, found[name])
-        return found
+                starts_us[name] = min(starts_us[name], self._first_plausible(name))
+                self._earliest[name] = starts_us[name]
+            previous_us = max(previous_us, starts_us[name])
+        return starts_us
 
     def _first_plausible(self, partition: str) -> int:
         try:
@@ -395,11 +408,11 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
         for batch in stream:
             if batch is not None:
                 held.append(batch)
-            is_full = sum(own.end - own.begin for own in held) >= _PARSED_AT_ONCE
+            is_full = sum(part.end - part.begin for part in held) >= _PARSED_AT_ONCE
             if batch is not None and not skim.parsers:
                 yield held.pop()
             elif held and (is_full or batch is None):
-                rows = skim.complete(concat_batches([own.columns for own in held]))
+                rows = skim.complete(concat_batches([part.columns for part in held]))
                 while held:
                     count = len(held[0].places)
                     yield replace(held.pop(0), columns=rows.slice(0, count))
@@ -414,21 +427,19 @@ def catch_up_offsets(
     The stages ensure that no batch crosses an offset that some shard has reached. If different shards are ahead in
     different partitions, each stage advances only one partition.
     """
-    own = [{name: state.get(name, 0) for name in partitions} for state in states]
-    ordered = sorted(own, key=lambda state: sum(state.values()))
-    distinct = [state for i, state in enumerate(ordered) if i == 0 or state != ordered[i - 1]]
-    if all(
-        all(before[name] <= after[name] for name in partitions)
-        for before, after in pairwise(distinct)
-    ):
-        return distinct[1:]
-    found = []
-    at = min_positions(own)
+    shard_offsets = [{name: state.get(name, 0) for name in partitions} for state in states]
+    ordered = sorted(shard_offsets, key=lambda offsets: sum(offsets.values()))
+    steps = [(behind, ahead) for behind, ahead in pairwise(ordered) if behind != ahead]
+    if all(behind[name] <= ahead[name] for behind, ahead in steps for name in partitions):
+        return [ahead for _, ahead in steps]
+
+    stages = []
+    reached = min_positions(shard_offsets)
     for name in partitions:
-        for position in sorted({state[name] for state in own} - {at[name]}):
-            at = {**at, name: position}
-            found.append(at)
-    return found
+        for offset in sorted({offsets[name] for offsets in shard_offsets} - {reached[name]}):
+            reached = {**reached, name: offset}
+            stages.append(reached)
+    return stages
 
 
 def _check_no_gaps(

@@ -83,42 +83,45 @@ class _Replay:
     def __init__(self, spec: ReplaySpec, read: ReadExamples) -> None:
         self._spec = spec
         self._read = read
+        # By partition, the current block and the examples to replay during it, or None if they are unreadable.
         self._runs: dict[str, tuple[Span, Batch | None]] = {}
 
     def append_to(self, prepared: PreparedBatch) -> PreparedBatch:
-        own = prepared.batch
-        earlier = [batch for span in own.spans for batch in self._batches_for_span(span)]
-        if not earlier or not own.size:
+        current = prepared.batch
+        earlier = [batch for span in current.spans for batch in self._batches_for_span(span)]
+        if not earlier or not current.size:
             return prepared
-        batch = concat_batches([own, *earlier])
-        prepared = replace(prepared, batch=batch, replayed=batch.size - own.size)
-        return prepared.mark_already_trained(own.size)
+        batch = concat_batches([current, *earlier])
+        prepared = replace(prepared, batch=batch, replayed=batch.size - current.size)
+        return prepared.mark_already_trained(current.size)
 
     def _batches_for_span(self, span: Span) -> Iterator[Batch]:
         """Yield the earlier examples to replay along with the records in an offset range."""
-        at = span.begin // _STRIDE
-        while at < span.end // _STRIDE:
-            block = replay_block_span(span.partition, at * _STRIDE)
+        stride = span.begin // _STRIDE
+        while stride < span.end // _STRIDE:
+            block = replay_block_span(span.partition, stride * _STRIDE)
             if block is None:
-                at += 1
+                stride += 1
                 continue
-            first = block.begin // _STRIDE
-            last = min(span.end, block.end) // _STRIDE
-            run = self._cached_replay_batch(block)
-            strides = (block.end - block.begin) // _STRIDE
-            if run is not None:
-                rows = slice(
-                    run.size * (at - first) // strides, run.size * (last - first) // strides
-                )
-                if rows.start < rows.stop:
-                    yield run.slice(rows, ())
-            at = last
+
+            end_stride = min(span.end, block.end) // _STRIDE
+            examples = self._cached_replay_batch(block)
+            if examples is not None:
+                # Each stride of the block gets an equal share of its replayed examples.
+                first_stride = block.begin // _STRIDE
+                strides = (block.end - block.begin) // _STRIDE
+                begin = examples.size * (stride - first_stride) // strides
+                end = examples.size * (end_stride - first_stride) // strides
+                if begin < end:
+                    yield examples.slice(slice(begin, end), ())
+            stride = end_stride
 
     def _cached_replay_batch(self, block: Span) -> Batch | None:
-        known = self._runs.get(block.partition)
-        if known is None or known[0] != block:
-            known = self._runs[block.partition] = block, self._read_replay_batch(block)
-        return known[1]
+        cached_block, examples = self._runs.get(block.partition, (None, None))
+        if cached_block != block:
+            examples = self._read_replay_batch(block)
+            self._runs[block.partition] = block, examples
+        return examples
 
     def _read_replay_batch(self, block: Span) -> Batch | None:
         run = self._spec.replay_range(block)

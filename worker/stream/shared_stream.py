@@ -61,10 +61,12 @@ class SharedStream(Generic[T]):
         self._notify_every = max(1, self._max_ahead // 8)
         self._cpu_s = processor_s
         self.spent_s = 0.0
+
         self._last: _Link[T] = _Link()
         self._start_links: list[_Link[T] | None] = [self._last] * followers
         # Each entry is written only by its follower. None means that the follower has left.
         self._taken: list[int | None] = [0] * followers
+
         self._permits = threading.Semaphore(at_work or followers)
         self._has_permit = [False] * followers
         self._produce_lock = threading.Lock()
@@ -87,28 +89,32 @@ class SharedStream(Generic[T]):
         """
         link = cast("_Link[T]", self._start_links[follower])
         self._start_links[follower] = None
-        taken = left = 0
+        taken = rest_of_turn = 0
         try:
             while True:
                 following = link.next
                 if following is None:
                     self._release_permit(follower)  # never wait while holding a permit
-                    left = 0
+                    rest_of_turn = 0
                     if not self._wait_for_next(link, taken, is_left):
                         return
                     continue
+
                 link = following
                 if link.has_ended:
                     if link.failure is not None:
                         raise link.failure
                     return
-                if not left:
+
+                if not rest_of_turn:
                     self._release_permit(follower)
                     while not self._permits.acquire(timeout=_POLL_S):
                         if is_left():
                             return
-                    self._has_permit[follower], left = True, _TURN
-                left -= 1
+                    self._has_permit[follower] = True
+                    rest_of_turn = _TURN
+
+                rest_of_turn -= 1
                 taken += 1
                 self._taken[follower] = taken
                 if self._waiter_count and taken % self._notify_every == 0:
@@ -168,6 +174,7 @@ class SharedStream(Generic[T]):
             except Exception as error:  # noqa: BLE001  raised to each follower
                 link.has_ended = True
                 link.failure = error
+
             before = self._last
             self._last = link
             before.next = link

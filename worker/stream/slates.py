@@ -41,6 +41,7 @@ def identify_slates(
     # Inferred slates overlap in any busy log, and the job has no setting to correct.
     on_split = (lambda: None) if inferred else cache(_warn_of_split_slates)
     complete = partial(_yield_complete_slates, keys_of, inferred, on_split)
+
     try:
         for piece in pieces:
             if piece is not None:
@@ -55,6 +56,7 @@ def identify_slates(
         raise
     finally:
         close_stream(pieces)
+
     if held is not None:
         yield from complete(held, flush=True)
 
@@ -64,6 +66,8 @@ def slate_boundaries(piece: MicroBatch) -> I64:
     places = np.arange(piece.begin, piece.end + 1)
     if piece.slates is None:
         return places
+
+    # A position is a boundary if no record at or after it belongs to a slate that starts before it.
     starts = places.copy()
     starts[piece.places - piece.begin] = piece.slates
     cuts: I64 = places[np.minimum.accumulate(starts[::-1])[::-1] == places]
@@ -79,23 +83,27 @@ def _yield_complete_slates(
     flush: bool,
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
     """Yield the buffered records whose slates are complete, and return the remaining records."""
-    known = held.end if flush else held.end - SLATE_REACH
-    keys = keys_of(held.columns) if held.begin < known else np.empty(0, np.uint64)
-    while held.begin < known:
+    # A slate that starts before `settled_end` can get no more records.
+    settled_end = held.end if flush else held.end - SLATE_REACH
+    keys = keys_of(held.columns) if held.begin < settled_end else np.empty(0, np.uint64)
+    while held.begin < settled_end:
         starts = partial(inferred.starts, times_us=held.event_ts_us) if inferred else slate_starts
-        found = replace(held, slates=starts(keys, held.places))
-        cuts = slate_boundaries(found)
+        with_slates = replace(held, slates=starts(keys, held.places))
+        cuts = slate_boundaries(with_slates)
+
+        # Overlapping slates may leave no boundary for a long stretch. Cut such a stretch after SLATE_REACH records.
         too_long = np.flatnonzero(
-            (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= known)
+            (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= settled_end)
         )
         if len(too_long):
             on_split()
             end = int(cuts[too_long[0]]) + SLATE_REACH
         else:
-            end = int(cuts[np.searchsorted(cuts, known, "right") - 1])
+            end = int(cuts[np.searchsorted(cuts, settled_end, "right") - 1])
         if end == held.begin:
             break
-        head, rest = found.split_at(end)
+
+        head, rest = with_slates.split_at(end)
         yield head
         held = replace(rest, slates=None)
         keys = keys[len(head.places) :]

@@ -33,7 +33,8 @@ class CatalogUpdates(NamedTuple):
     """A batch's catalog updates, and the items that they make recommendable.
 
     items: By embedding table, the feature IDs of the items, and of their attributes whose ID strings are stored.
-    names: The original strings of these IDs. notes: Warnings about the attributes' values.
+    names: The original strings of these IDs.
+    notes: Warnings about the attributes' values.
     """
 
     counted: CountedExamples
@@ -45,8 +46,8 @@ class CatalogUpdates(NamedTuple):
         """Insert each update among the counted records, before the first slate that begins after it."""
         size = seen.batch.size
         places = self.counted.places
-        at = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
-        order = np.insert(np.arange(size), at, size + np.arange(len(places)))
+        positions = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
+        order = np.insert(np.arange(size), positions, size + np.arange(len(places)))
         return seen.followed_by(self.counted).select(order)
 
 
@@ -58,6 +59,7 @@ def assemble_catalog_updates(
     records = records.reject_bad_rows(assembled.bad_rows)
     if not assembled.batch.size:
         return None, records
+
     features = examples.features
     items = {}
     names = None
@@ -70,6 +72,7 @@ def assemble_catalog_updates(
         for table in {feature.table for feature in named}:
             slots = [feature.slot for feature in named if feature.table == table]
             items[table] = names.fids[np.isin(names.fids >> np.uint64(IDENTITY_BITS), slots)]
+
     places = records.places
     counted = CountedExamples(assembled.batch, places, places, numbers=assembled.numbers)
     return CatalogUpdates(counted, items, names, assembled.notes), records
@@ -90,6 +93,7 @@ def assemble_count_only_records(
     usable = np.delete(np.arange(len(kinds)), [bad.row for bad in assembled.bad_rows])
     batch = replace(assembled.batch, event_ts_us=counted_us[usable])
     counted = CountedExamples(batch, records.slate_starts[usable], records.places[usable])
+
     # A feed trains on its further labels, such as purchases, only from FINAL_LABEL records, so hide those labels in
     # views and actions. Other models cannot use FINAL_LABEL records, and drop them.
     is_final = is_useless = batch.is_kind(Kind.FINAL_LABEL)
@@ -98,6 +102,7 @@ def assemble_count_only_records(
         is_useless = is_final & np.isnan(batch.impressions.labels).all(axis=1)
     if is_final.any():
         counted = counted.select(np.flatnonzero(~is_useless)).with_outcomes_hidden(0.0)
+
     bad_labels = [bad for bad in assembled.bad_rows if kinds[bad.row] == Kind.FINAL_LABEL]
     return counted, records.reject_bad_rows(bad_labels)
 
@@ -114,9 +119,10 @@ def _at_impression_time(
     times_us = records.event_ts_us
     if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
         return columns, times_us, times_us
+
     delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)
     if examples.event_time.column != TIME:  # that column already has the impression's time
         return columns, times_us, times_us + delays_us
     shown_us = times_us - delays_us
-    at = columns.schema.get_field_index(TIME)
-    return columns.set_column(at, TIME, arrow_array(shown_us)), shown_us, times_us
+    index = columns.schema.get_field_index(TIME)
+    return columns.set_column(index, TIME, arrow_array(shown_us)), shown_us, times_us

@@ -83,20 +83,21 @@ def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) 
         zip(records.partitions, records.offsets, strict=True)
     ):
         if partition in skips:
-            own = np.flatnonzero(records.origins_at(np.arange(len(dropped))) == number)
+            of_partition = np.flatnonzero(records.origins_at(np.arange(len(dropped))) == number)
             for first, last in skips[partition]:
-                dropped[own[max(first - begin, 0) : max(last - begin, 0)]] = True
+                dropped[of_partition[max(first - begin, 0) : max(last - begin, 0)]] = True
+
     for first, last in skips.get(EVENT_TIME, ()):
         # A delayed label's event time is its arrival time. Use the time at which its record was shown, to skip both.
         is_delayed = SHOWN_AT in records.columns.schema.names
-        times = (
-            delay_column(records.columns, SHOWN_AT)
-            if is_delayed
-            else replace_bad_times(records.event_ts_us)
-        )
+        if is_delayed:
+            times = delay_column(records.columns, SHOWN_AT)
+        else:
+            times = replace_bad_times(records.event_ts_us)
         dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
     if not dropped.any():
         return records
+
     if updates is not None:
         dropped[records.places[updates.matches(records.columns)] - records.begin] = False
     kept = records.skip_rows(dropped[records.places - records.begin])
@@ -111,7 +112,8 @@ def check_determinism(
     """Yield the batches unchanged, and occasionally check that user-defined functions are deterministic."""
     reported: set[str] = set()
     for number, prepared in enumerate(stream, start=1):
-        if number & (number - 1) == 0:
+        is_power_of_two = number.bit_count() == 1
+        if is_power_of_two:
             columns = prepared.records.columns
             for name in nondeterministic_columns(features.computed, columns, features.missing):
                 if name not in reported:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PASSING = frozenset(
+_TRANSIENT_ERRNOS = frozenset(
     {
         errno.EIO,
         errno.EAGAIN,
@@ -36,13 +36,13 @@ _PASSING = frozenset(
     }
 )
 # The backoff between attempts, counted in idle polls, doubles up to this limit of about a second.
-_MOST_PASSED_OVER = 64
+_MOST_IDLE_POLLS = 64
 
 
 def is_transient(error: BaseException | None) -> bool:
     """Return whether an error comes from the machine or the network instead of the data."""
     while error is not None:
-        if isinstance(error, OSError) and error.errno in _PASSING:
+        if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
             return True
         error = error.__cause__
     return False
@@ -77,5 +77,6 @@ def read_with_retries(
             return
         finally:
             close_stream(chunks)
-        for _ in range(min(1 << min(attempts, 10), _MOST_PASSED_OVER)):
+
+        for _ in range(min(1 << min(attempts, 10), _MOST_IDLE_POLLS)):
             yield idle_marker_chunk(partition, begin, is_silent=True)

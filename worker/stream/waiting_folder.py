@@ -74,9 +74,9 @@ class WaitingFolder:
     def retain_from(self, positions: Mapping[str, int]) -> None:
         """Delete the segments that no run needs which resumes at or after these stream offsets."""
         for name, position in positions.items():
-            for done in (
-                [*self.partition_folder(name).glob("*.done")] if pass_number(name) == LABELS else ()
-            ):
+            if pass_number(name) != LABELS:
+                continue
+            for done in [*self.partition_folder(name).glob("*.done")]:
                 if int(done.read_text()) <= position:
                     for file in [*done.parent.glob(f"{done.stem}.*")]:
                         file.unlink(missing_ok=True)

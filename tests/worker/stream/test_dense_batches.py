@@ -40,6 +40,11 @@ def test_the_size_follows_the_density(gap, size, options, pacing):
     assert sizes == [size] * (64 // size)
 
 
+def test_a_stop_may_fall_inside_the_first_of_several_combined_batches():
+    source = source_of(range(0, 20_000, 1_000))
+    assert [*iter_sizes(source, stop=3, at_once=8)] == [3]
+
+
 def test_late_records_do_not_make_a_stream_sparse():
     assert [*iter_sizes(source_of(np.arange(32) - np.arange(32) % 2 * 10_000))] == [16, 16]
 
