@@ -24,7 +24,7 @@ from trilith.ps.store.records.retired import expand_retired_offsets
 from trilith.ps.stream import min_positions
 from trilith.worker.accounting.ledger import Ledger
 from trilith.worker.learning.step import require_offset_ranges
-from trilith.worker.metrics.heads import metrics_by_label, new_metrics
+from trilith.worker.metrics.heads import metrics_of_each_label, new_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
 
 # How long to wait for the shard calls of a closed learner to end. This exceeds a call's timeout, usually 10 seconds.
-_SWEEP_S = 15.0
+_CLOSE_TIMEOUT_S = 15.0
 
 
 class AssignedStream:
@@ -78,12 +78,13 @@ class AssignedStream:
         frozen: An older copy of the model, with which the metrics compare the live model.
         observer: Collects statistics of the data for the guard.
         """
-        known = assignment.state
+        saved_state = assignment.state
         self.assignment = assignment
         self.event_ts_us = 0
         self.batches = 0
         self.states: Sequence[Positions] = ()
         self.reached: Positions = {}
+
         self.ledger = Ledger(
             new_metrics(settings.metrics),
             quarantine,
@@ -96,10 +97,11 @@ class AssignedStream:
         )
         if observer is not None:
             observer.reset()
-        if known is not None and assignment.continues:
-            self.ledger.restore(known)
+        if saved_state is not None and assignment.continues:
+            self.ledger.restore(saved_state)
         else:
-            self.ledger.reset_to_state(known)
+            self.ledger.reset_to_state(saved_state)
+
         self._frozen = frozen
         # Whether the current pass is a second or later one that runs without held-out records to detect overfitting.
         self.is_unchecked = False
@@ -112,16 +114,21 @@ class AssignedStream:
         self._uncertain_pushes: dict[Spans, BatchOutcome] = {}
         self._abandoned_learner: Learner | None = None
         if before is not None:
-            doubts, self._abandoned_learner = before._uncertain_pushes, before._abandoned_learner  # noqa: SLF001
-            # If the ranges of skipped data changed, keep no old push, because its span may now hold different examples.
-            names = set(
-                self._partition_names() if before.assignment.skips == assignment.skips else ()
-            )
-            self._uncertain_pushes = {
-                spans: outcome
-                for spans, outcome in doubts.items()
-                if all(span.partition in names for span in spans)
-            }
+            self._inherit_uncertain_pushes(before)
+
+    def _inherit_uncertain_pushes(self, before: AssignedStream) -> None:
+        """Take over the previous assignment's unacknowledged pushes for the partitions that are still owned."""
+        self._abandoned_learner = before._abandoned_learner
+        # If the ranges of skipped data changed, keep no old push, because its span may now hold different examples.
+        if before.assignment.skips != self.assignment.skips:
+            return
+
+        owned = set(self._partition_names())
+        self._uncertain_pushes = {
+            spans: outcome
+            for spans, outcome in before._uncertain_pushes.items()
+            if all(span.partition in owned for span in spans)
+        }
 
     @property
     def state(self) -> WorkerState:
@@ -135,10 +142,10 @@ class AssignedStream:
         Records that all shards had applied before claim_partitions() are treated as included.
         """
         counted = dict(self.ledger.positions)
-        all_had = min_positions(self.states)
+        applied_by_all = min_positions(self.states)
         for name in self._partition_names():
-            if name in all_had:
-                counted[name] = max(all_had[name], counted.get(name, 0))
+            if name in applied_by_all:
+                counted[name] = max(applied_by_all[name], counted.get(name, 0))
         return counted
 
     @property
@@ -166,16 +173,20 @@ class AssignedStream:
         """
         self._is_settled = False
         if self._abandoned_learner is not None:
-            self._abandoned_learner.wait_closed(_SWEEP_S)
+            self._abandoned_learner.wait_closed(_CLOSE_TIMEOUT_S)
             self._abandoned_learner = None
+
         _fence_previous_owners(  # step 1 of the module docstring
             shards, self._partition_names(), self.assignment.generation, suspects
         )
         client = RoutingClient(shards)
         self.states = client.positions_by_shard()  # step 2
+
         newest = self._max_shard_positions()
         self.reached = min_positions(self.states)
-        self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
+        self.uneven = {
+            name: offset for name, offset in newest.items() if offset > self.reached[name]
+        }
         self._resolve_unacknowledged(self.reached)
         self._is_settled = True
         if self._frozen is not None:
@@ -195,18 +206,20 @@ class AssignedStream:
                 # If the batch was pushed before, use that attempt's predictions, which preceded any training on it.
                 # Use that attempt's examples too, because a user's deletion may have removed some of them since.
                 prepared, learned = first or (prepared, learned)
-            trained = self.ledger.record_outcome(
-                *_drop_already_counted(prepared, learned, self.ledger.positions)
+
+            prepared_part, learned_part = _drop_already_counted(
+                prepared, learned, self.ledger.positions
             )
+            trained = self.ledger.record_outcome(prepared_part, learned_part)
             if self.is_unchecked:
-                metrics = self.ledger.metrics
-                for own in metrics_by_label(metrics).values() or [metrics]:
-                    own.unchecked += trained
+                for metrics in metrics_of_each_label(self.ledger.metrics):
+                    metrics.unchecked += trained
+
             self.event_ts_us = max(self.event_ts_us, int(prepared.batch.event_ts_us.max(initial=0)))
             self.batches += 1
             for span in spans:
                 self.reached[span.partition] = max(span.end, self.reached.get(span.partition, 0))
-                if span.end >= self.uneven.get(span.partition, span.end + 1):
+                if span.partition in self.uneven and span.end >= self.uneven[span.partition]:
                     del self.uneven[span.partition]
 
     def skip_counted_records(self, counted: Positions) -> None:
@@ -218,7 +231,10 @@ class AssignedStream:
         reached = dict(self.reached)
         uneven = dict(self.uneven)
         self._resolve_unacknowledged(counted)
-        self.reached, self.uneven = reached, uneven  # restore them, as some shards may still lag
+        # Restore these offsets, because some shards may still lag.
+        self.reached = reached
+        self.uneven = uneven
+
         self.forget_uncertain_pushes()
         self.ledger.mark_counted(counted)
 
@@ -247,11 +263,13 @@ class AssignedStream:
 
     def _max_shard_positions(self) -> Positions:
         """Return the highest stream offset that any shard has reached in each owned partition."""
-        own = set(self._partition_names())
+        if not self.states:
+            return {}
+        owned = set(self._partition_names())
         return {
             name: max(state[name] for state in self.states)
-            for name in (self.states[0] if self.states else ())
-            if name in own
+            for name in self.states[0]
+            if name in owned
         }
 
     def _resolve_unacknowledged(self, reached: Positions) -> None:
@@ -273,6 +291,7 @@ def _drop_already_counted(
     probabilities = learned.probabilities
     if probabilities is None or all(span.begin >= counted.get(span.partition, 0) for span in spans):
         return prepared, learned
+
     rows = prepared.records.rows_from_offsets(counted)
     return (
         replace(

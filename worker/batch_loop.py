@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 
 # How long to wait for a batch before checking for other work: _QUIET_S if batches are in flight, and _IDLE_S if not.
-_QUIET_S, _IDLE_S = 0.02, 0.25
+_QUIET_S = 0.02
+_IDLE_S = 0.25
 
 
 class BatchLoop:
@@ -65,11 +66,13 @@ class BatchLoop:
         self._parts = parts
         self._settings = settings
         self._stages = stages
+
         # Batches may grow during the run, but the prefetch queue's length is fixed. Size the queue for larger batches.
         size = max(settings.batch_size, settings.full_batch_size // 4)
         self._depth = settings.prefetch_batches * batches_per_read(
             size, parts.layout.values_per_example
         )
+
         # The monotonic time at which the worker last waited for new records or for other workers.
         self._last_idle_s = 0.0
         self._prefetcher: Prefetcher[Ready] | None = None
@@ -78,8 +81,9 @@ class BatchLoop:
 
     def wake(self) -> None:
         """If the loop is waiting for a batch, wake it so that it calls interruption() now. Thread-safe."""
-        if (ahead := self._prefetcher) is not None:
-            ahead.wake()
+        prefetcher = self._prefetcher
+        if prefetcher is not None:
+            prefetcher.wake()
 
     def train(
         self,
@@ -98,27 +102,36 @@ class BatchLoop:
         train = partial(self._train_stream, stream, client, only_uneven=only_uneven)
         if not self._settings.stops_early:
             return train(interruption)
+
         scan = None if only_uneven else self._scan(stream, client)
         stopping = EarlyStopping(stream, client, self._settings.passes)
         return stopping.run(train, scan, partial(self.learners.compute_loss, client), interruption)
 
     def _step(self, stream: AssignedStream, learner: StepRunner, next_batch: NextBatch) -> bool:
         """Take a batch, train on the oldest queued one, and record the results. Return False at the end of the pass."""
-        wait_s = 0.0 if learner.has_next else _QUIET_S if learner.in_flight else _IDLE_S
+        if learner.has_next:
+            wait_s = 0.0
+        elif learner.in_flight:
+            wait_s = _QUIET_S
+        else:
+            wait_s = _IDLE_S
         try:
             ready = None if learner.is_full else next_batch(wait_s)
         except StopIteration:
             return False
+
         if ready is not None:
             # Fail before training on the batch if a group-by column is missing.
             stream.ledger.group_keys(ready.prepared.records)
             learner.enqueue(ready)  # runs the task's steps, such as filling in statistics
             if not learner.is_full:
                 return True
+
         if learner.has_next:
             learner.train_next()  # pulls the weights, predicts, computes the gradients and pushes them
         outcomes = learner.collect()  # the batches that the shards have acknowledged
         stream.record_outcomes(outcomes)
+
         if outcomes:
             self._stages.record_progress()
         elif not learner.in_flight:
@@ -132,17 +145,20 @@ class BatchLoop:
         return self._chosen[1]
 
     def _request(self, stream: AssignedStream, **options: Any) -> StreamRequest:
-        own = stream.assignment
+        assignment = stream.assignment
         states = stream.offsets_with_retired
-        return StreamRequest(own.partitions, states, own.skips, deletions=self.deletions, **options)
+        return StreamRequest(
+            assignment.partitions, states, assignment.skips, deletions=self.deletions, **options
+        )
 
     def _scan(self, stream: AssignedStream, client: RoutingClient) -> Scan:
         """Yield the first pass's remaining batches without training, and IDLE whenever a read takes long."""
         pacing = self._pacing_of(stream)(client, lambda: False)
         _, batches = next(self._open_stream(self._request(stream)))
-        with Prefetcher(batches) as ahead, suppress(StopIteration):
+        with Prefetcher(batches) as prefetcher, suppress(StopIteration):
             while True:
-                yield (prepared := ahead.next_with_timeout(_QUIET_S))
+                prepared = prefetcher.next_with_timeout(_QUIET_S)
+                yield prepared
                 if prepared is not IDLE:
                     self._stages.record_progress()
                     pacing.keep_alive()
@@ -157,11 +173,12 @@ class BatchLoop:
         only_uneven: bool = False,
     ) -> bool:
         """Open the stream, and train on it up to the offsets `until`, or else to its end."""
-        is_left, backlog = threading.Event(), self._stages.backlog
+        stop_reading = threading.Event()
+        backlog = self._stages.backlog
 
         def is_over() -> bool:
             self._last_idle_s = self._stages.clock.monotonic_s()
-            return is_left.is_set()
+            return stop_reading.is_set()
 
         def is_over_when_idle() -> bool:
             # A live stream calls this whenever it is idle.
@@ -173,7 +190,7 @@ class BatchLoop:
         request = self._request(
             stream, only_uneven=only_uneven, is_over=is_over_when_idle, pacing=pacing, until=until
         )
-        train = partial(self._train_passes, stream, request, interruption, is_left)
+        train = partial(self._train_passes, stream, request, interruption, stop_reading)
         return pacing.run(client, train, interruption)
 
     def _train_passes(
@@ -181,35 +198,36 @@ class BatchLoop:
         stream: AssignedStream,
         request: StreamRequest,
         interruption: Callable[[], Interruption | None],
-        is_left: threading.Event,
+        stop_reading: threading.Event,
         client: RoutingClient,
     ) -> bool:
         """Train on each remaining pass, step by step. Return False if interrupted."""
-        own = stream.assignment
-        pacing = request.pacing
         until = request.until
         backlog = self._stages.backlog
         backlog.reset()
         is_loop = self._settings.metrics.loop is not None
         backlog.is_live = (backlog.is_live or is_loop) and not request.is_history
+
         for number, batches in self._open_stream(request):
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until
-            with self._open_pass(stream, client, request, batches, is_left) as (learner, read):
-                while (reason := interruption()) is None and self._step(stream, learner, read):
-                    pass
+            with self._open_pass(stream, client, request, batches, stop_reading) as (learner, read):
+                reason = interruption()
+                while reason is None and self._step(stream, learner, read):
+                    reason = interruption()
                 if reason == "land":
                     learner.flush()
                     stream.record_outcomes(learner.collect())
             if reason is not None:
-                return False  # is_left stays set, so that a reader thread stuck in a read stops afterwards
-            is_left.clear()
+                return False  # stop_reading stays set, so that a reader thread stuck in a read stops afterwards
+            stop_reading.clear()
+
         if request.only_uneven:
             return False
-        if until and own.partitions[0] in until:
+        if until and stream.assignment.partitions[0] in until:
             return True  # the stream has not ended, because the held-out records remain
-        pacing.report_finished()
+        request.pacing.report_finished()
         stream.ledger.check_unusable_share(has_ended=True)
         return True
 
@@ -220,45 +238,51 @@ class BatchLoop:
         client: RoutingClient,
         request: StreamRequest,
         batches: Iterator[PreparedBatch],
-        is_left: threading.Event,
+        stop_reading: threading.Event,
     ) -> Iterator[tuple[StepRunner, NextBatch]]:
-        """Start a pass's learner and reader thread. On exit, set `is_left`, which tells that thread to stop."""
+        """Start a pass's learner and reader thread. On exit, set `stop_reading`, which stops that thread."""
         learner = self.learners.make_learner(client, stream.assignment.generation, request.pacing)
         try:
             ready = self.learners.prepare_batches(batches, learner)
             ready = map_stream(partial(_hide_future_state, request.pacing), ready)
-            with Prefetcher(ready, depth=self._depth) as ahead:
-                self._prefetcher = ahead
-                read: NextBatch = partial(self._read_next_batch, stream, learner, ahead)
+            with Prefetcher(ready, depth=self._depth) as prefetcher:
+                self._prefetcher = prefetcher
+                read: NextBatch = partial(self._read_next_batch, stream, learner, prefetcher)
                 try:
                     if stream.ledger.validating and needs_check(self._settings.metrics, request):
-                        read = Lookahead(read, ahead, self.learners, client, stream, request.pacing)
+                        read = Lookahead(
+                            read, prefetcher, self.learners, client, stream, request.pacing
+                        )
                     yield learner, read
                 finally:
                     self._prefetcher = None
-                    is_left.set()  # before the prefetcher joins the thread
+                    stop_reading.set()  # before the prefetcher joins the thread
         finally:
             stream.close_learner(learner)
 
     def _read_next_batch(
-        self, stream: AssignedStream, learner: Learner, ahead: Prefetcher[Ready], wait_s: float
+        self, stream: AssignedStream, learner: Learner, prefetcher: Prefetcher[Ready], wait_s: float
     ) -> Ready | None:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
         self._stages.at = "read"
         try:
-            ready = ahead.next_with_timeout(wait_s)
+            ready = prefetcher.next_with_timeout(wait_s)
         except Exception:  # StopIteration at the end of the pass, or a read error
             _drain_learner(stream, learner)
             raise
-        self._stages.add("read", waited_s := clock.monotonic_s() - began_s)
+
+        waited_s = clock.monotonic_s() - began_s
+        self._stages.add("read", waited_s)
         if waited_s >= _QUIET_S:
             self._stages.backlog.record_wait(began_s)
         if ready is IDLE:
             return None
+
         # Measure the backlog from the newest record. Prefer `seen`, because it includes a joiner's views and actions,
         # which are newer than the training examples.
-        if (batch := (ready.prepared.seen or ready.prepared).batch).size:
+        batch = (ready.prepared.seen or ready.prepared).batch
+        if batch.size:
             self._stages.backlog.record_batch(int(batch.event_ts_us.max()), clock.monotonic_s())
         return ready
 

@@ -21,6 +21,7 @@ class LeaderConnections:
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
+        # The key is the leader and the number of shards.
         self._handles: dict[tuple[Leader, int], ShardHandle] = {}
         self._lock = threading.Lock()
         self._is_connecting = False
@@ -49,9 +50,11 @@ class LeaderConnections:
     def close_replaced_leaders(self, routing_table: RoutingTable) -> None:
         """Close pending connections to shard leaders that the new routing table has replaced. Thread-safe."""
         with self._lock:
-            for key in list(self._handles) if self._is_connecting else ():
-                if key[0] not in routing_table.leaders:
-                    self._handles.pop(key).close()
+            if not self._is_connecting:
+                return
+            for leader, n_shards in list(self._handles):
+                if leader not in routing_table.leaders:
+                    self._handles.pop((leader, n_shards)).close()
 
     def unavailable_shards(self) -> list[int]:
         """Return the numbers of the remote shards whose latest call got no response."""

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
-from functools import partial
 
 import numpy as np
 
@@ -22,12 +21,15 @@ Scan = Generator[PreparedBatch | Idle, None, None]
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.
 FEWEST_RECORDS = 500
-_HELD_SHARE, _MOST_HELD_EXAMPLES = 0.1, 32_768
+# This share of the new records is held out, up to about this many examples.
+_HELD_SHARE = 0.1
+_MOST_HELD_EXAMPLES = 32_768
 # A deep model can overfit within a tenth of a pass.
 _CHECKS_PER_PASS = 16
 # Passes end if the loss rises by this share above its lowest value, or does not improve for this many passes.
 # Both limits grow once extra passes have helped, because a rise is then more often noise.
-_TOLERANCE, _PATIENCE = 0.03, 0.25
+_TOLERANCE = 0.03
+_PATIENCE = 0.25
 
 
 class EarlyStopping:
@@ -38,9 +40,11 @@ class EarlyStopping:
         self._client = client
         self._passes = passes
         self._own_partitions = stream.assignment.partitions
-        self._examples = 0
-        self._ends = {name: stream.reached.get(name, 0) for name in self._own_partitions}
         self._held_out_batches: deque[PreparedBatch] = deque()
+        self._examples = 0  # in the batches that _add() has kept
+        # The end of each partition, as far as it has been scanned.
+        self._ends = {name: stream.reached.get(name, 0) for name in self._own_partitions}
+        # The offsets at which the held-out records begin in each pass.
         self._until: Positions = {}
 
     def run(
@@ -61,6 +65,7 @@ class EarlyStopping:
         self._catch_up()
         if scan is None:
             return train(interruption)
+
         try:
             with closing(scan):
                 for prepared in scan:
@@ -70,12 +75,21 @@ class EarlyStopping:
                         self._add(prepared)
         except SourceError:
             return train(interruption)  # trains up to the same read error, and then raises it
-        if not (until := self._holdout_offsets()):
+
+        until = self._holdout_offsets()
+        if not until:
             return train(interruption)
-        should_stop = partial(self._should_stop, loss_of)
-        has_ended = train(lambda: interruption() or ("land" if should_stop() else None), until)
-        if interruption() or not (should_stop() or has_ended):
+
+        def interruption_or_early_stop() -> object:
+            if reason := interruption():
+                return reason
+            return "land" if self._should_stop(loss_of) else None
+
+        has_ended = train(interruption_or_early_stop, until)
+        if interruption() or not (self._should_stop(loss_of) or has_ended):
             return False
+
+        # Only the first pass's held-out records remain after the skip.
         return train(interruption, self._skip_to_end())
 
     def _add(self, prepared: PreparedBatch) -> None:
@@ -88,55 +102,76 @@ class EarlyStopping:
 
     def _holdout_offsets(self) -> Positions:
         """Return the offsets at which the held-out records begin in each pass, or nothing if there are too few."""
-        stream = self._stream
-        held = self._held_out_batches
-        last = self._passes - 1
-        records = self._records_remaining(_offsets_for_passes(self._ends, [last]))
-        if not records:
+        last_pass_ends = _offsets_for_passes(self._ends, [self._passes - 1])
+        new_records = self._records_remaining(last_pass_ends)
+        if not new_records:
             return {}
-        first_pass = (
-            at for name, at in (stream.reached | self._ends).items() if not pass_number(name)
-        )
-        now = PassProgress(sum(first_pass), self._own_partitions[0], self._passes, records)
-        saved = stream.ledger.passes
-        size = sum(map(_record_count, held))
-        if saved and (saved.stream_end, saved.partition) == (now.stream_end, now.partition):
-            now = saved._replace(passes=self._passes)  # resume
-        while held and size - _record_count(held[0]) >= _HELD_SHARE * now.records:
-            size -= _record_count(held.popleft())
-        if size > 2 * _HELD_SHARE * now.records:
-            held[0] = _drop_first_records(held[0], int(size - _HELD_SHARE * now.records))
-            size = sum(map(_record_count, held))
-        in_job = now.records * max(
-            1, stream.assignment.partitions_in_job / len(self._own_partitions)
-        )
-        if in_job < FEWEST_RECORDS or size >= now.records / 2 or not self._examples:
-            size = 0
+
+        progress = self._saved_or_new_progress(new_records)
+        held_out = self._trim_held_out(_HELD_SHARE * progress.records)
+
+        assignment = self._stream.assignment
+        workers = max(1, assignment.partitions_in_job / len(self._own_partitions))
+        is_job_small = progress.records * workers < FEWEST_RECORDS
+        if is_job_small or held_out >= progress.records / 2 or not self._examples:
+            held_out = 0
         else:
-            begins = {s.partition: s.begin for batch in reversed(held) for s in batch.records.spans}
-            self._until = _offsets_for_passes(self._ends | begins, range(self._passes))
+            begins = dict(self._ends)
+            for batch in reversed(self._held_out_batches):
+                begins.update((span.partition, span.begin) for span in batch.records.spans)
+            self._until = _offsets_for_passes(begins, range(self._passes))
+
         # A saved loss is void if it is that of other records, or if a failover has undone training.
-        if size != now.held_out or now.made > self._passes_so_far(now):
-            now = PassProgress(now.stream_end, now.partition, now.passes, now.records, size)
-        stream.ledger.passes = now._replace(generation=stream.assignment.generation)
+        if held_out != progress.held_out or progress.made > self._passes_so_far(progress):
+            progress = PassProgress(
+                progress.stream_end, progress.partition, progress.passes, progress.records, held_out
+            )
+        self._stream.ledger.passes = progress._replace(generation=assignment.generation)
         return self._until
+
+    def _saved_or_new_progress(self, new_records: int) -> PassProgress:
+        """Resume the saved passes if the stream still has the same end, or else begin new ones."""
+        offsets = self._stream.reached | self._ends
+        stream_end = sum(offset for name, offset in offsets.items() if pass_number(name) == 0)
+        partition = self._own_partitions[0]
+
+        saved = self._stream.ledger.passes
+        if saved and saved.stream_end == stream_end and saved.partition == partition:
+            return saved._replace(passes=self._passes)
+        return PassProgress(stream_end, partition, self._passes, new_records)
+
+    def _trim_held_out(self, wanted_records: float) -> int:
+        """Drop the oldest held-out records that are not needed, and return how many remain."""
+        batches = self._held_out_batches
+        records = sum(map(_record_count, batches))
+        while batches and records - _record_count(batches[0]) >= wanted_records:
+            records -= _record_count(batches.popleft())
+
+        # Split a batch only if whole batches hold far too many records.
+        if records > 2 * wanted_records:
+            batches[0] = _drop_first_records(batches[0], int(records - wanted_records))
+        return sum(map(_record_count, batches))
 
     def _should_stop(self, loss_of: Callable[[Iterable[PreparedBatch]], float]) -> bool:
         """Compute the held-out loss if a check is due, and return whether the extra passes should end."""
-        now = self._stream.ledger.passes
-        assert now is not None  # noqa: S101  # _holdout_offsets() has set it
-        made = self._passes_so_far(now)
-        is_due = made >= 1 and int(made * _CHECKS_PER_PASS) > int(now.made * _CHECKS_PER_PASS)
-        if is_due and not now.has_stopped:
-            loss = loss_of(self._held_out_batches)
-            if loss < now.best_loss:
-                now = now._replace(best_loss=loss, best_at=made)
-            helped = min(1, now.best_at - 1)
-            is_worse = loss - now.best_loss > abs(now.best_loss) * _TOLERANCE * (1 + helped)
-            is_worse |= made - now.best_at >= _PATIENCE + helped
-            now = now._replace(made=made, has_stopped=is_worse and made < self._passes)
-            self._stream.ledger.passes = now
-        return now.has_stopped
+        progress = self._stream.ledger.passes
+        assert progress is not None  # noqa: S101  # _holdout_offsets() has set it
+        made = self._passes_so_far(progress)
+        is_due = made >= 1 and int(made * _CHECKS_PER_PASS) > int(progress.made * _CHECKS_PER_PASS)
+        if progress.has_stopped or not is_due:
+            return progress.has_stopped
+
+        loss = loss_of(self._held_out_batches)
+        if loss < progress.best_loss:
+            progress = progress._replace(best_loss=loss, best_at=made)
+
+        helpful_passes = min(1, progress.best_at - 1)
+        allowed_rise = abs(progress.best_loss) * _TOLERANCE * (1 + helpful_passes)
+        has_risen = loss - progress.best_loss > allowed_rise
+        has_stalled = made - progress.best_at >= _PATIENCE + helpful_passes
+        has_stopped = (has_risen or has_stalled) and made < self._passes
+        self._stream.ledger.passes = progress._replace(made=made, has_stopped=has_stopped)
+        return has_stopped
 
     def _skip_to_end(self) -> Positions:
         """Move all extra passes to the end of the stream, and return their offsets."""
@@ -146,27 +181,36 @@ class EarlyStopping:
 
     def _catch_up(self) -> None:
         """If only some shards have finished the extra passes, finish them on the others without training."""
-        for at in self._stream.states if self._stream.uneven else ():
-            ends = {
-                name: at.get(partition_name_in_pass(name, self._passes - 1), 0)
-                for name in self._own_partitions
-            }
-            done = {name: end for name, end in ends.items() if end >= at.get(name, 0)}
-            if sum(at.values()) >= FEWEST_RECORDS * (self._passes - 1):
-                self._skip_to(_offsets_for_passes(done, range(1, self._passes)))
+        if not self._stream.uneven:
+            return
+
+        for offsets in self._stream.states:
+            # A shard has finished a partition if its last pass is as far as its first.
+            finished = {}
+            for name in self._own_partitions:
+                last_pass_offset = offsets.get(partition_name_in_pass(name, self._passes - 1), 0)
+                if last_pass_offset >= offsets.get(name, 0):
+                    finished[name] = last_pass_offset
+
+            may_have_stopped_early = sum(offsets.values()) >= FEWEST_RECORDS * (self._passes - 1)
+            if may_have_stopped_early:
+                self._skip_to(_offsets_for_passes(finished, range(1, self._passes)))
 
     def _skip_to(self, ends: Positions) -> None:
+        """Advance each shard to these offsets with an empty push."""
         stream = self._stream
         for shard in self._client.shards:
-            at = shard.positions()
-            spans = [Span(name, at.get(name, 0), end) for name, end in ends.items()]
+            offsets = shard.positions()
+            spans = [Span(name, offsets.get(name, 0), end) for name, end in ends.items()]
             if ahead := tuple(span for span in spans if span.begin < span.end):
                 shard.push(Push(ahead, 0, generation=stream.assignment.generation))
         stream.claim_partitions(self._client.shards, [])
 
-    def _passes_so_far(self, now: PassProgress) -> float:
+    def _passes_so_far(self, progress: PassProgress) -> float:
         """Return the number of passes so far over the records that are not held out."""
-        return self._passes - self._records_remaining(self._until) / (now.records - now.held_out)
+        return self._passes - self._records_remaining(self._until) / (
+            progress.records - progress.held_out
+        )
 
     def _records_remaining(self, ends: Positions) -> int:
         return sum(max(0, end - self._stream.reached.get(name, 0)) for name, end in ends.items())
@@ -174,15 +218,16 @@ class EarlyStopping:
 
 def _offsets_for_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
     return {
-        partition_name_in_pass(name, number): at
+        partition_name_in_pass(name, number): offset
         for number in numbers
-        for name, at in offsets.items()
+        for name, offset in offsets.items()
     }
 
 
 def _drop_first_records(prepared: PreparedBatch, most: int) -> PreparedBatch:
     """Drop up to `most` records from the start of a batch, and keep its slates whole."""
     records = prepared.records
+    # A cut before a record splits no slate if no slate of that or a later record starts earlier.
     is_cut = np.minimum.accumulate(records.slate_starts[::-1])[::-1] == records.places
     cuts = records.places[is_cut & (records.places <= records.begin + most)]
     place = int(cuts.max(initial=records.begin))

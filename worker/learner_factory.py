@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.base.arrays import I64
+    from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
@@ -48,6 +49,10 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.preparation import PreparedBatch
+
+# These lower bounds keep logarithms finite.
+_LEAST_PROBABILITY = 1e-7
+_LEAST_LOSS = 1e-30
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +95,7 @@ class LearnerFactory:
         self._is_by_example = False
         self._dense: DensePull = True
         self.has_large_layers = has_large_layers(parts.shards)
+
         self._item_sampling: BatchStep | None = None
         self._sampler: RetrievalSampler | None = None
         if parts.make_recommender is not None:
@@ -124,31 +130,41 @@ class LearnerFactory:
         A module whose loss() is not calibrated is measured by that loss instead.
         """
         spec = self._settings.metrics
-        lookups = LookupBuilder(self._layout.tables)
-        of_numbers = [head for _, head in spec.heads] or spec.of_numbers
-        total = np.zeros(1)
         held = [part for part in batches if part.batch.size]
         if spec.ranked:
-            # A training step costs about three predictions.
+            # Use every third batch, because a training step costs about three predictions.
             return self._compute_own_loss(client, held[::-3])
-        limited = np.concatenate(
-            [require_labels(part.batch) for part in held] or [np.zeros(1, np.float32)]
-        )
+
         # Clip extreme labels, so that a single outlier cannot dominate the loss.
-        limited = np.apply_along_axis(clip_outliers, 0, limited)
+        label_parts = [require_labels(part.batch) for part in held] or [np.zeros(1, np.float32)]
+        remaining_labels = np.apply_along_axis(clip_outliers, 0, np.concatenate(label_parts))
+
+        lookups = LookupBuilder(self._layout.tables)
+        is_numeric = [of_numbers for _, of_numbers in spec.heads] or spec.of_numbers
+        totals = np.zeros(1)  # it grows to one entry per label
         for part in held:
-            examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
-            Enrichment(self._parts.enrichers).run(examples, client.pull)
-            found = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
-            labels, limited = np.split(limited, [part.batch.size])
-            likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
-            losses = np.where(
-                of_numbers, np.square(found - labels, dtype=float), -np.log(likelihoods)
-            )
-            losses[np.isnan(found + labels)] = 0
+            batch = self._enriched_batch(client, part, lookups)
+            predictions = predict_batch(self._model, client, lookups, batch, self._dense)
+            labels, remaining_labels = np.split(remaining_labels, [part.batch.size])
+
+            likelihoods = np.where(labels > 0, predictions, 1 - predictions)
+            log_losses = -np.log(likelihoods.clip(_LEAST_PROBABILITY))
+            squared_errors = np.square(predictions - labels, dtype=float)
+            losses = np.where(is_numeric, squared_errors, log_losses)
+            losses[np.isnan(predictions + labels)] = 0
+
             counts = part.batch.example_counts(labels)
-            total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
-        return float(np.exp(np.log(total.clip(1e-30)).mean()))
+            totals = totals + (losses.sum(axis=0) if counts is None else counts @ losses)
+        return float(np.exp(np.log(totals.clip(_LEAST_LOSS)).mean()))
+
+    def _enriched_batch(
+        self, client: RoutingClient, prepared: PreparedBatch, lookups: LookupBuilder
+    ) -> Batch:
+        """Return the examples with their stateful features, without updating any state."""
+        slates = prepared.records.slate_starts
+        examples = Examples.for_training(prepared.batch, slates, lookups=lookups)
+        Enrichment(self._parts.enrichers).run(examples, client.pull)
+        return examples.to_batch()
 
     def _compute_own_loss(self, client: RoutingClient, held: Sequence[PreparedBatch]) -> float:
         from trilith.model.models.pytorch.loss import LATEST_LOSS
@@ -156,14 +172,13 @@ class LearnerFactory:
         total = 0.0
         builder = LookupBuilder(self._layout.tables)
         for part in held:
-            examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=builder)
-            Enrichment(self._parts.enrichers).run(examples, client.pull)
-            lookups = builder.build(batch := replace(examples.to_batch(), spans=part.records.spans))
-            ready = Ready(replace(part, batch=batch), lookups)
+            batch = replace(self._enriched_batch(client, part, builder), spans=part.records.spans)
+            ready = Ready(replace(part, batch=batch), builder.build(batch))
             if self._item_sampling is not None:
                 ready = self._item_sampling(ready)
             if not ready.prepared.batch.size:
                 continue
+
             fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
             pulled = client.begin_pull(fids, dense=self._dense).result()
             step = compute_checked_step(self._model, ready.inputs(pulled))
@@ -182,9 +197,11 @@ class LearnerFactory:
         rows = np.flatnonzero(np.isin(seen.groups, slates))
         batch = replace(select_rows(seen.batch, rows), labels=None)
         offsets = Examples.for_training(batch, seen.groups[rows]).slates
+
         examples = Examples(batch, lookups, offsets, now_us=now_us)
         Enrichment(self._parts.enrichers).run(examples, client.pull)
         sample = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
+
         by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
         trained = seen.training_rows.tolist()
@@ -200,6 +217,7 @@ class LearnerFactory:
         """
         if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
             return {}
+
         seen = prepared.counted
         scratch = RoutingClient([*map(Shard, self._parts.shards)])
         first = len(seen.groups) * 4 // 5
@@ -208,6 +226,7 @@ class LearnerFactory:
         predict = partial(self.predict_slates, prepared=prepared, slates=slates, now_us=now_us)
         if predict(scratch) != predict(client):
             return {}  # the model has imported weights
+
         learner: Learner = create_example_learner(
             self._model, self._layout, scratch, 0, self.stages, specs=self._parts.shards
         )
@@ -239,6 +258,7 @@ class LearnerFactory:
             sampler=self._sampler,
         )
         steps = make_steps(context)
+
         own_loss = Pipeline.from_model(self._model).own_loss
         if own_loss and "items" in own_loss.loss_arguments:
             self._item_sampling = steps[-1]
@@ -252,6 +272,7 @@ class LearnerFactory:
             from trilith.worker.learning.recommender_learner import RecommenderLearner
 
             return RecommenderLearner(client, generation, stages)
+
         compensation = None
         is_alone = pacing.share == 1
         self._dense = "views" if is_alone else True
@@ -259,6 +280,7 @@ class LearnerFactory:
             fields = max(1, self._layout.feature_count)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
         Pipeline.from_model(model).set_stream_share(pacing.share)
+
         shards = len(client.shards)
         is_local = has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
@@ -274,6 +296,7 @@ class LearnerFactory:
                 compensation=shared,
                 specs=self._parts.shards,
             )
+
         # Workers that take turns already overlap each other's round trips, so pipelining would only add staleness.
         if settings.staleness == 0 or pacing.shares_partitions:
             return BatchLearner(model, client, generation, stages, compensation, self._dense)

@@ -23,7 +23,8 @@ NextBatch = Callable[[float], Ready | None]
 # A check looks ahead by this share of the model's age, which is the last fifth of a stream that ends there.
 _AHEAD_SHARE = 0.25
 # The limits, in examples, of how far a check looks ahead and of the distance between checks.
-_MOST_AHEAD, _MOST_APART = 4_096, 500_000
+_MOST_AHEAD = 4_096
+_MOST_APART = 500_000
 # A check predicts about this many examples. They come from one or two batches, because each has a fixed cost.
 _SAMPLE_EXAMPLES = 256
 # With large layers, the examples cost more than the fixed part, so a check predicts fewer.
@@ -32,7 +33,8 @@ _LARGE_MODEL_EXAMPLES = 128
 _LEAST_AGE = 128
 # Training waits for a check's batches to be read, _POLL_S at a time. After _BLOCKED_S, the source (such as a pipe) is
 # assumed to be blocked, and training no longer waits in this pass.
-_POLL_S, _BLOCKED_S = 0.02, 5.0
+_POLL_S = 0.02
+_BLOCKED_S = 5.0
 
 
 def needs_check(metrics: MetricsSpec, request: StreamRequest) -> bool:
@@ -60,20 +62,26 @@ class Lookahead:
         self._client = RoutingClient(client.shards)  # the learner's may be used by a second thread
         # If the pacing uses windows, the reader thread waits for training. Waiting for upcoming batches would deadlock.
         self._may_wait = not pacing.cuts_batches
+        # The batch that waits for upcoming batches, and how long it has waited.
         self._held: Ready | None = None
         self._held_s = 0.0
 
     def __call__(self, wait_s: float) -> Ready | None:
         """Return the next batch, or hold it back until the batches that its check needs have been read."""
-        if (ready := self._held or self._read(wait_s)) is None:
+        ready = self._held or self._read(wait_s)
+        if ready is None:
             return None
+
         count = self._batches_needed(ready.prepared) or 0
-        self._may_wait &= not self._learners.stages.backlog.is_live and self._held_s < _BLOCKED_S
+        if self._learners.stages.backlog.is_live or self._held_s >= _BLOCKED_S:
+            self._may_wait = False
         upcoming, timed_out = self._ahead.peek(count, _POLL_S if self._may_wait else 0.0)
         if timed_out and self._may_wait:
-            self._held, self._held_s = ready, 0.0 if is_compiling() else self._held_s + _POLL_S
+            self._held = ready
+            self._held_s = 0.0 if is_compiling() else self._held_s + _POLL_S
             self._learners.stages.at = "read"
             return None
+
         self._held = None
         self._held_s = 0.0
         return self._attach_predictions(ready, upcoming)
@@ -82,11 +90,16 @@ class Lookahead:
         """Return how many batches after this one a check needs to see, or None if no check is due."""
         age = max(self._age, prepared.records.begin)
         size = prepared.batch.size
+        # An early check looks just far enough to find out whether the stream is three times as long as its age, or as
+        # its first batch. See _attach_predictions().
         if not age and size > _LEAST_AGE:
             return 2
-        if age < _LEAST_AGE or _checks_until(age) == _checks_until(age + size):
+
+        is_due = age >= _LEAST_AGE and _checks_until(age) != _checks_until(age + size)
+        if not is_due:
             return None
-        return 2 * age // size + 1 if age <= _MOST_AHEAD else _MOST_AHEAD // size
+        is_early = age <= _MOST_AHEAD
+        return 2 * age // size + 1 if is_early else _MOST_AHEAD // size
 
     def _attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
         """Return the next batch, with the predictions of its check if one is due. `upcoming` follows that batch."""
@@ -94,9 +107,12 @@ class Lookahead:
         needed = self._batches_needed(ready.prepared)
         age = max(self._age, prepared.records.begin)
         self._age = age + prepared.batch.size
+
         # An early check is skipped if the stream is three times as long, because later checks would outweigh it.
-        if needed is None or (age <= _MOST_AHEAD and len(upcoming) == needed):
+        is_outweighed = age <= _MOST_AHEAD and len(upcoming) == needed
+        if needed is None or is_outweighed:
             return ready
+
         if age:
             frozen = self._predict_sample(prepared, upcoming, age)
         else:
@@ -108,14 +124,15 @@ class Lookahead:
     ) -> dict[int, list[float]]:
         size = current.batch.size
         now_us = int(current.batch.event_ts_us.min())
+        within_reach = upcoming[: int(_AHEAD_SHARE * age) // size]
         # The current batch is the last resort, because its neighbors were just trained on.
-        batches = [each.prepared for each in upcoming[: int(_AHEAD_SHARE * age) // size]] or [
-            current
-        ]
+        batches = [ready.prepared for ready in within_reach] or [current]
         count = 1 if size >= self._sample_size else 2
         chosen = np.random.default_rng(age).permutation(len(batches))[:count]
+
         predictions: dict[int, list[float]] = {}
-        for prepared in (batches[at] for at in chosen):
+        for index in chosen:
+            prepared = batches[index]
             slates = np.random.default_rng(age).permutation(np.unique(prepared.counted.groups))
             if prepared.batch.size and len(slates):
                 share = self._sample_size / len(chosen) / prepared.batch.size

@@ -55,7 +55,7 @@ _POLL_S = 0.1
 _FIRST_PAUSE_S = 0.02
 _LAST_PAUSE_S = 1.0
 # The worker fails after this many consecutive pushes are rejected as out of order or corrupt.
-_MOST_INVALID_RECORDS = 20
+_MOST_REJECTED_PUSHES = 20
 # The number of batches between two reports of the example count. A report takes a lock, which would slow small batches.
 _COUNT_EVERY = 16
 # How long to try to report an assignment's final metrics before starting the next assignment.
@@ -107,11 +107,12 @@ class WorkerLoop:
         self._quarantine = Quarantine(settings.quarantine)
         self._on_batch = on_batch
         self._on_scored = on_scored
+
         frozen_s = settings.metrics.frozen_s
         share = settings.metrics.frozen_share
-        self._frozen = (
-            None if frozen_s is None else FrozenModel(frozen_s, make_model(), layout, share)
-        )
+        self._frozen = None
+        if frozen_s is not None:
+            self._frozen = FrozenModel(frozen_s, make_model(), layout, share)
         self._observer = None
         if guard is not None:
             from trilith.worker.guard.observation import ObservedColumns
@@ -119,6 +120,7 @@ class WorkerLoop:
 
             columns = ObservedColumns.from_layout(layout, settings.metrics)
             self._observer = StreamObserver(columns, guard, clock.monotonic_s, parts.stride)
+
         self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
             identity,
@@ -130,6 +132,7 @@ class WorkerLoop:
             on_routing=self._connections.close_replaced_leaders,
             on_change=self._batch_loop.wake,
         )
+
         self._stream: AssignedStream | None = None
         self._make_recent_batches = parts.make_recent_batches if reports_examples else None
         self._sample_reporter: SampleReporter | None = None
@@ -139,10 +142,20 @@ class WorkerLoop:
         self._has_ended = False
         # The phase and error to report if the worker has given up its current assignment, or else None.
         self._stop_reason: tuple[WorkerPhase, Exception | None] | None = None
+        # When the worker first tried to report the final metrics of its current assignment.
         self._releasing_since_s: float | None = None
-        self._attempts = self._invalid_records = self._batches = 0
+
+        # The failures since training last made progress, and the stream's batch count at the latest failure.
+        self._attempts = 0
+        self._rejected_pushes = 0
+        self._batches_at_failure = 0
+
+        # The time of the latest report of the metrics.
         self._state_at_s = 0.0
-        self._reported_batches = self._counted_batches = -1
+        # The stream's batch count at that report, and at the latest report of the example count.
+        self._reported_batches = -1
+        self._counted_batches = -1
+        # The latest DesiredWorkerState.state_request that has been answered.
         self._responded_request = 0
         # The latest instructions that required no interruption. _check_interruption() does not examine them again.
         self._unchanged: DesiredWorkerState | None = None
@@ -176,34 +189,38 @@ class WorkerLoop:
         """
         while True:
             seen = self._heartbeats.received
-            now = self._heartbeats.desired_state
-            if now is None:
+            desired = self._heartbeats.desired_state
+            if desired is None:
                 return None
-            if now.state_request != self._responded_request:
-                self._responded_request = now.state_request
+            if desired.state_request != self._responded_request:
+                self._responded_request = desired.state_request
                 self._snapshot_state()
-                self._heartbeats.ack_state_request(now.state_request)
-            if not now.wait or now.stop or stop.is_set():
-                return now
+                self._heartbeats.ack_state_request(desired.state_request)
+            if not desired.wait or desired.stop or stop.is_set():
+                return desired
             self._wait_for_instructions(seen, _POLL_S)
 
     def _reconcile(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
+        """Take one step toward the desired state."""
+        # `seen` counts the desired states received so far. A wait ends as soon as there is a newer one.
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired_state:
             return  # a newer desired state has arrived
+
         stream = self._stream
-        assignment = desired.assignment
-        if (assignment and assignment.generation) != (stream and stream.assignment.generation):
-            self._switch_assignment(assignment)
+        current = None if stream is None else stream.assignment
+        if _generation(desired.assignment) != _generation(current):
+            self._switch_assignment(desired.assignment)
             return
+
         self._releasing_since_s = None
-        leaders = desired.routing_table.leaders
+        has_same_leaders = desired.routing_table.leaders == self._leaders
         if stream is None or stream.assignment.is_idle or self._stop_reason is not None:
             phase, error = self._stop_reason or ("waiting", None)
             self._report_and_wait(seen, phase, desired.barrier, error)
-        elif desired.barrier is not None and stream.are_shards_aligned and leaders == self._leaders:
+        elif desired.barrier is not None and stream.are_shards_aligned and has_same_leaders:
             self._report_and_wait(seen, "held", desired.barrier)
-        elif desired.barrier is None and self._has_ended and leaders == self._leaders:
+        elif desired.barrier is None and self._has_ended and has_same_leaders:
             self._report_and_wait(seen, "finished")
         elif not desired.routing_table.has_all_leaders:
             self._report_and_wait(seen, "waiting")
@@ -244,16 +261,18 @@ class WorkerLoop:
                 return
             if not is_reported:
                 logger.warning("could not report the last batches; the job's metrics omit them")
+
         self._releasing_since_s = None
         before = self._stream
         self._stream = None
         self._has_ended = False
         self._stop_reason = None
-        self._attempts = self._invalid_records = 0
+        self._attempts = self._rejected_pushes = 0
         self._sample_reporter = None
         if assignment is None:
             self._heartbeats.set_assignment(None, None)
             return
+
         try:
             self._stream = self._build_stream(assignment, before)
         except Exception as error:
@@ -293,6 +312,7 @@ class WorkerLoop:
         self._has_ended = False
         self._leaders = ()
         suspects: list[int] = []
+
         try:
             with self._connections.cancelable_handles(leaders) as shards:
                 client = stream.claim_partitions(shards, suspects)
@@ -318,8 +338,9 @@ class WorkerLoop:
             self._stop_reason = ("waiting", None)
         except (PositionGapError, CorruptMessageError) as error:
             self._leaders = ()
-            self._invalid_records += 1
-            if self._invalid_records > _MOST_INVALID_RECORDS and stream.batches == self._batches:
+            self._rejected_pushes += 1
+            is_stuck = stream.batches == self._batches_at_failure
+            if self._rejected_pushes > _MOST_REJECTED_PUSHES and is_stuck:
                 self._report_failure(error)
             else:
                 self._back_off(stream, seen, [])
@@ -328,11 +349,12 @@ class WorkerLoop:
 
     def _back_off(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
         """Back off so that failing shards can recover or be replaced."""
-        if stream.batches != self._batches:
-            self._attempts = self._invalid_records = 0
-        self._batches = stream.batches
+        if stream.batches != self._batches_at_failure:
+            self._attempts = self._rejected_pushes = 0
+        self._batches_at_failure = stream.batches
         pause_s = min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**self._attempts)
         self._attempts += 1
+
         self._snapshot_state()
         self._heartbeats.set_phase(seen, "waiting", suspects=suspects)
         self._wait_for_instructions(seen, pause_s)
@@ -365,29 +387,30 @@ class WorkerLoop:
         self._report_progress()
         if stop.is_set():
             return "land"
-        now = self._heartbeats.desired_state
-        if now is desired or now is self._unchanged:
+        latest = self._heartbeats.desired_state
+        if latest is desired or latest is self._unchanged:
             return None
-        now = self._desired_state(stop)
-        if stop.is_set() or now is None or now.stop:
+
+        latest = self._desired_state(stop)
+        if stop.is_set() or latest is None or latest.stop:
             return "land"
-        if now.routing_table.leaders != desired.routing_table.leaders:
+        if latest.routing_table.leaders != desired.routing_table.leaders:
             return "drop"
-        generation = None if now.assignment is None else now.assignment.generation
-        own = None if desired.assignment is None else desired.assignment.generation
-        if generation != own or now.barrier != desired.barrier:
+        is_reassigned = _generation(latest.assignment) != _generation(desired.assignment)
+        if is_reassigned or latest.barrier != desired.barrier:
             return "land"
-        self._heartbeats.resume(now)
-        self._unchanged = now
+
+        self._heartbeats.resume(latest)
+        self._unchanged = latest
         return None
 
     def _report_progress(self) -> None:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
-            self._report_examples(
-                at_once=False
-            )  # the sample may become due while the stream is idle
+            # The sample may become due while the stream is idle.
+            self._report_examples(at_once=False)
             return
+
         if self._clock.monotonic_s() - self._state_at_s >= self._state_every_s:
             self._snapshot_state()
         elif stream.batches >= self._counted_batches + _COUNT_EVERY:
@@ -403,11 +426,16 @@ class WorkerLoop:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return
+
         self._state_at_s = self._clock.monotonic_s()
         self._reported_batches = stream.batches
         self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
         observed = None if self._observer is None else self._observer.snapshot()
         self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics, observed)
+
+
+def _generation(assignment: Assignment | None) -> int | None:
+    return None if assignment is None else assignment.generation
 
 
 def _empty_assignment(assignment: Assignment) -> Assignment:

@@ -28,6 +28,7 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     client = RoutingClient(context.client.shards)
     if features.stride is not None:  # the last step builds the lookups
         context = context._replace(needs_lookups=False)
+
     # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.
     steps: list[BatchStep] = [EnrichmentStep(context)]
     if logs := retrieval_logs(features):

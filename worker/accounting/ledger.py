@@ -6,7 +6,7 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -20,7 +20,7 @@ from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
-from trilith.worker.metrics.heads import metrics_by_label
+from trilith.worker.metrics.heads import metrics_of_each_label
 from trilith.worker.stream.reader import LOST
 
 if TYPE_CHECKING:
@@ -51,6 +51,54 @@ SPOILER = "its numbers are too large for this model, and would spoil the gradien
 
 # Predictions are buffered and scored this many at a time, for speed (benchmarks.train, lr_default_batch_vs_vw).
 _SCORED_TOGETHER = 8_192
+# A closed loop's records are buffered in the same way for the earnings metrics.
+_LOOP_RECORDS_TOGETHER = 4 * _SCORED_TOGETHER
+
+
+class _Predictions(NamedTuple):
+    """Three versions of the predictions for a batch, all corrected for negative sampling."""
+
+    at_training: F32  # made just before training on the batch
+    unshrunk: F32  # the same, before train.floor shrank them
+    scored: F32  # for the metrics: the served prediction if there is one, or else `at_training`
+
+    @classmethod
+    def of_batch(cls, batch: Batch, at_training: F32, unshrunk: F32 | None) -> _Predictions:
+        if unshrunk is None:
+            unshrunk = at_training
+        if batch.sampling is not None:
+            at_training = batch.sampling.predictions(at_training)
+            unshrunk = batch.sampling.predictions(unshrunk)
+
+        scored = at_training
+        if batch.served is not None:
+            scored = np.where(np.isnan(batch.served), at_training, batch.served)
+        return cls(at_training, unshrunk, scored)
+
+    def select(self, rows: I64) -> _Predictions:
+        return _Predictions(self.at_training[rows], self.unshrunk[rows], self.scored[rows])
+
+
+class _Unscored(NamedTuple):
+    """One batch's buffered arguments for ProgressiveMetrics.update()."""
+
+    probabilities: F32
+    labels: F32
+    event_ts_us: I64
+    slates: I64
+    weights: F32 | None
+    shown: U64 | None
+
+
+class _UnscoredServed(NamedTuple):
+    """One batch's buffered arguments for ProgressiveMetrics.record_served()."""
+
+    served: F32
+    at_training: F32
+    labels: F32
+    event_ts_us: I64
+    weights: F32 | None
+    slates: I64
 
 
 class Ledger:
@@ -78,11 +126,12 @@ class Ledger:
         observer: StreamObserver | None = None,
     ) -> None:
         self._metrics = metrics
-        self._unscored: list[tuple[F32, F32, I64, I64, F32 | None, U64 | None]] = []
-        self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None, I64]] = []
-        self._hashes: list[tuple[U64, F32]] = []
+        self._unscored: list[_Unscored] = []
+        self._unscored_served: list[_UnscoredServed] = []
+        self._hashes: list[tuple[U64, F32]] = []  # the hashes of the rows, and their labels
         self._uncounted: list[pa.RecordBatch] = []
         self._uncounted_rows = 0
+
         self.quarantine = quarantine
         self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
         self._warned: set[str] = set()
@@ -92,6 +141,7 @@ class Ledger:
         self.counters = TrainingCounters()
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
+
         self._max_unusable = max_unusable
         self._usability = UsabilityMonitor(max_unusable)
         self._lateness_us = lateness_us
@@ -116,6 +166,7 @@ class Ledger:
         for note in sorted({*prepared.notes} - self._warned):
             self._warned.add(note)
             self.warn(note)
+
         if prepared.replayed:
             prepared = prepared.without_replayed
             learned = learned.truncate(prepared.batch.size)
@@ -146,8 +197,11 @@ class Ledger:
         """
         self.quarantine.restore(state.quarantine)
         self.positions = dict(state.positions)
-        self.examples, self.counters = state.examples, replace(state.counters)
-        self.event_ts_us, self.passes = state.event_ts_us, state.passes
+        self.examples = state.examples
+        self.counters = replace(state.counters)
+        self.event_ts_us = state.event_ts_us
+        self.passes = state.passes
+
         # Unreadable metrics are reset too.
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
@@ -156,20 +210,23 @@ class Ledger:
         """Reset the counts to zero. Records before the offsets of `state` are not counted if they are read again."""
         state = state or WorkerState({})
         self.metrics.reset_after(state.metrics)
-        self.examples, self.counters = 0, TrainingCounters()
+        self.examples = 0
+        self.counters = TrainingCounters()
         self.positions = dict(state.positions)
-        self.event_ts_us, self.passes = state.event_ts_us, state.passes
+        self.event_ts_us = state.event_ts_us
+        self.passes = state.passes
         self.quarantine.restore(
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
 
     def mark_counted(self, positions: Positions) -> None:
         """Mark the records before these offsets as counted by other workers, so that this ledger ignores them."""
-        self.positions, was = max_positions([self.positions, positions]), self.quarantine.state
-        counted, dropped = (
-            max_positions([own, positions]) for own in (was.counted_upto, was.dropped_upto)
-        )
-        self.quarantine.restore(replace(was, counted_upto=counted, dropped_upto=dropped))
+        self.positions = max_positions([self.positions, positions])
+
+        state = self.quarantine.state
+        counted = max_positions([state.counted_upto, positions])
+        dropped = max_positions([state.dropped_upto, positions])
+        self.quarantine.restore(replace(state, counted_upto=counted, dropped_upto=dropped))
 
     def reset_unusable_counts(self) -> None:
         """Restart the count of unusable records, so that earlier ones cannot cause an UnusableDataError."""
@@ -212,95 +269,113 @@ class Ledger:
     def _record_batch(
         self, prepared: PreparedBatch, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
     ) -> int:
+        """Count a batch's records, score its predictions, and return the number of examples trained on."""
         records = prepared.records
         batch = prepared.batch
         self.quarantine.add(records.rejected)
         if prepared.raw is not None and self.validating:
             self._buffer_loop_traffic(prepared.raw)
+
         is_new = self._advance_positions(batch.spans, records.skipped)
         if is_new and self.validating:
-            self._track_unusable_records(prepared, learned)
-            self.counters.repeated += prepared.repeated
-            if prepared.updates is not None:
-                self.counters.catalog_updates += prepared.updates.counted.batch.size
-            if self._observer is not None:
-                dropped = 0 if learned.dropped is None else batch.size
-                self._observer.record_rejected(len(records.rejected) + dropped)
-            if self._on_scored is not None and (learned.dropped is not None or not batch.size):
-                self._on_scored(records, None)
+            self._count_untrained_records(prepared, learned)
         if learned.dropped is not None:
             is_counted = self.quarantine.drop_batch(batch.spans, learned.dropped)
             self.counters.batches_dropped += is_counted
             return 0
-        if not is_new or learned.probabilities is None or batch.labels is None:
+        labels = batch.labels
+        if not is_new or learned.probabilities is None or labels is None:
             return 0
+
         if self.recent_batches is not None and self.validating:
             self.recent_batches.record(prepared, learned)
-        at_training = learned.probabilities
-        labels = batch.labels
-        unshrunk = at_training if learned.unshrunk is None else learned.unshrunk
-        if batch.sampling is not None:
-            at_training, unshrunk = map(batch.sampling.predictions, (at_training, unshrunk))
-        probabilities = at_training
-        if batch.served is not None:
-            probabilities = np.where(np.isnan(batch.served), at_training, batch.served)
-        as_logged = batch
+        predictions = _Predictions.of_batch(batch, learned.probabilities, learned.unshrunk)
         if prepared.arrivals is not None and prepared.arrivals.is_timed_by_label:
             batch = replace(batch, event_ts_us=records.event_ts_us)
-        retrieval = self._metrics.retrieval
-        if self.validating and retrieval is not None and learned.retrieval is not None:
-            retrieval.update(learned.retrieval, batch.event_ts_us)
-        size = batch.size
-        times_us = batch.event_ts_us
-        observer = self._observer
+        if learned.labels is not None:
+            self._record_impressions(batch, learned.labels, predictions.unshrunk)
+        if self.validating:
+            self._score_batch(prepared, learned, batch, labels, predictions, groups)
+
         listings = 0 if batch.kinds is None else int(batch.is_kind(Kind.LISTING).sum())
+        trained = batch.size - listings
+        self._record_event_times(batch.event_ts_us)
+        self.counters.retimed += prepared.retimed
+        self.examples += trained
+        self.counters.catalog_updates += listings
+        if self._on_batch is not None:
+            self._on_batch(records, prepared.batch, predictions.scored)
+        return trained
+
+    def _count_untrained_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
+        """Count a new batch's unusable records, duplicates and catalog updates."""
+        self._track_unusable_records(prepared, learned)
+        self.counters.repeated += prepared.repeated
+        if prepared.updates is not None:
+            self.counters.catalog_updates += prepared.updates.counted.batch.size
+
+        is_dropped = learned.dropped is not None
+        if self._observer is not None:
+            dropped_examples = prepared.batch.size if is_dropped else 0
+            self._observer.record_rejected(len(prepared.records.rejected) + dropped_examples)
+        if self._on_scored is not None and (is_dropped or not prepared.batch.size):
+            self._on_scored(prepared.records, None)
+
+    def _score_batch(
+        self,
+        prepared: PreparedBatch,
+        learned: BatchResult,
+        batch: Batch,
+        labels: F32,
+        predictions: _Predictions,
+        groups: Mapping[str, GroupKeys] | None,
+    ) -> None:
+        """Pass a batch of the first pass to the metrics and the guard.
+
+        batch: The examples of `prepared`, with the event times at which the metrics count them.
+        """
+        if self._metrics.retrieval is not None and learned.retrieval is not None:
+            self._metrics.retrieval.update(learned.retrieval, batch.event_ts_us)
+
+        records = prepared.records
+        observer = self._observer
+        has_only_events = False
         if learned.labels is not None:
             # A feed predicts only its impressions, so leave its events and catalog updates out of the metrics.
-            clicks = learned.labels
-            rows = np.flatnonzero(~np.isnan(at_training))
-            labels = clicks[rows]
-            self._record_impressions(batch, clicks, unshrunk)
-            observer = None
+            rows = np.flatnonzero(~np.isnan(predictions.at_training))
+            has_only_events = batch.size > 0 and len(rows) == 0
+            labels = learned.labels[rows]
             batch = replace(select_rows(batch, rows), labels=labels)
             records = records.select_rows(rows)
             groups = self.group_keys(records)
-            at_training = at_training[rows]
-            unshrunk = unshrunk[rows]
-            scored = probabilities[rows]
-        else:
-            scored = probabilities
-        if self.validating and not self._metrics.spec.has_labels:
+            predictions = predictions.select(rows)
+            observer = None  # _record_impressions() has passed the batch to the guard
+
+        if not self._metrics.spec.has_labels:
             self._send_events_to_guard(batch, labels)
             if observer is not None and learned.retrieval is not None:
                 observer.record_hits(learned.retrieval)
-            if self._on_scored is not None and batch.size:
-                self._on_scored(records, scored)
-        elif self.validating and (batch.size or not size):
-            if batch.served is not None:
-                weights = batch.example_counts(labels)
-                examples = labels, batch.event_ts_us, weights, records.slate_starts
-                self._unscored_served.append((batch.served, at_training, *examples))
-            self._record_predictions(scored, batch, labels, groups, records.slate_starts)
+        elif not has_only_events:
+            slates = records.slate_starts
+            self._record_predictions(predictions, batch, labels, groups, slates)
             # The frozen model predicts now, so compare it with the live model's current predictions. The served
             # predictions are older.
-            self._score_frozen_model(batch, labels, at_training)
-            per_label = metrics_by_label(self._metrics).values() or [self._metrics]
-            changed = unshrunk != at_training
-            for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
-                own.shrunk += int(np.count_nonzero(shrunk))
+            self._score_frozen_model(batch, labels, predictions.at_training)
+            self._count_shrunk(predictions)
             if prepared.frozen or self._metrics.frozen_sums.pending:
-                self._record_frozen_check(prepared, labels, at_training)
+                self._record_frozen_check(prepared, labels, predictions.at_training)
             if observer is not None:
-                observer.observe(batch, unshrunk, learned.gradients, records.slate_starts)
-            if self._on_scored is not None and batch.size:
-                self._on_scored(records, scored)
-        self._record_event_times(times_us)
-        self.counters.retimed += prepared.retimed
-        self.examples += size - listings
-        self.counters.catalog_updates += listings
-        if self._on_batch is not None:
-            self._on_batch(prepared.records, as_logged, probabilities)
-        return size - listings
+                observer.observe(batch, predictions.unshrunk, learned.gradients, slates)
+
+        if self._on_scored is not None and batch.size:
+            self._on_scored(records, predictions.scored)
+
+    def _count_shrunk(self, predictions: _Predictions) -> None:
+        """Count, for each label, the predictions that train.floor changed."""
+        per_label = metrics_of_each_label(self._metrics)
+        is_shrunk = (predictions.unshrunk != predictions.at_training).reshape(-1, len(per_label))
+        for head, metrics in enumerate(per_label):
+            metrics.shrunk += int(np.count_nonzero(is_shrunk[:, head]))
 
     def _buffer_loop_traffic(self, raw: MicroBatch) -> None:
         """Buffer a closed loop's records for the earnings metrics, except those that were already counted."""
@@ -308,12 +383,13 @@ class Ledger:
 
         if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
             raw = raw.select_rows(raw.rows_from_offsets(self.positions))
+
         wanted = {COUNTER, *loop_traffic_columns(self._metrics.spec.loop)}
         names = [name for name in raw.columns.schema.names if name in wanted]
         if names and raw.columns.num_rows:
             self._uncounted.append(raw.columns.select(names))
             self._uncounted_rows += raw.columns.num_rows
-        if self._uncounted_rows >= 4 * _SCORED_TOGETHER:
+        if self._uncounted_rows >= _LOOP_RECORDS_TOGETHER:
             self._flush_loop_traffic()
 
     def _flush_loop_traffic(self) -> None:
@@ -341,24 +417,30 @@ class Ledger:
 
     def _record_predictions(
         self,
-        probabilities: F32,
+        predictions: _Predictions,
         batch: Batch,
         labels: F32,
         groups: Mapping[str, GroupKeys] | None,
-        places: I64,
+        slates: I64,
     ) -> None:
         """Add predictions to the metrics. Small batches are buffered, which gives the same sums."""
         weights = batch.example_counts(labels)
-        name = self._metrics.spec.shown
-        shown = None if name is None else batch.columns[name].fids
+        times_us = batch.event_ts_us
+        if batch.served is not None:
+            self._unscored_served.append(
+                _UnscoredServed(
+                    batch.served, predictions.at_training, labels, times_us, weights, slates
+                )
+            )
+
+        scored = predictions.scored
+        item_feature = self._metrics.spec.shown
+        shown = None if item_feature is None else batch.columns[item_feature].fids
         if groups is not None:
-            self._metrics.update(
-                probabilities, labels, batch.event_ts_us, groups, places, weights, shown
-            )
+            self._metrics.update(scored, labels, times_us, groups, slates, weights, shown)
         else:
-            self._unscored.append(
-                (probabilities, labels, batch.event_ts_us, places, weights, shown)
-            )
+            self._unscored.append(_Unscored(scored, labels, times_us, slates, weights, shown))
+
         if batch.hashes is not None:
             self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
         if max(len(self._unscored), len(self._hashes)) * batch.size >= _SCORED_TOGETHER:
@@ -369,6 +451,7 @@ class Ledger:
         self._hashes = []
         if hashes:
             self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
+
         pending = self._unscored_served
         self._unscored_served = []
         if pending:
@@ -381,15 +464,16 @@ class Ledger:
                 None if weights[0] is None else np.concatenate(weights),
                 np.concatenate(slates),
             )
+
         unscored = self._unscored
         self._unscored = []
         if unscored:
-            probabilities, labels, event_ts_us, places, weights, shown = zip(*unscored, strict=True)
+            probabilities, labels, event_ts_us, slates, weights, shown = zip(*unscored, strict=True)
             self._metrics.update(
                 np.concatenate(probabilities),
                 np.concatenate(labels),
                 np.concatenate(event_ts_us),
-                records=np.concatenate(places),
+                records=np.concatenate(slates),
                 # Either all batches of a job have weights or none does.
                 weights=None if weights[0] is None else np.concatenate(weights),
                 shown=None if shown[0] is None else np.concatenate(shown),
@@ -397,9 +481,9 @@ class Ledger:
 
     def _score_frozen_model(self, batch: Batch, labels: F32, live: F32) -> None:
         """Score a sample of the batch with the frozen comparison model too, if there is one."""
-        found = None if self._frozen is None else self._frozen.predict_sample(batch)
-        if found is not None:
-            rows, frozen = found
+        sample = None if self._frozen is None else self._frozen.predict_sample(batch)
+        if sample is not None:
+            rows, frozen = sample
             if batch.sampling is not None:
                 frozen = batch.sampling.predictions(frozen)
             weights = batch.example_counts(labels)
@@ -418,20 +502,22 @@ class Ledger:
         age = max(self.examples, prepared.records.begin) + batch.size
         counts = batch.example_counts(labels)
         weights = np.full(batch.size, float(age)) * (1 if counts is None else counts)
-        live, labels = np.atleast_3d(np.array([live, labels]))
-        for at, metrics in enumerate(metrics_by_label(self._metrics).values() or [self._metrics]):
+        live, labels = np.atleast_3d(np.array([live, labels]))  # each is [example, label]
+
+        for head, metrics in enumerate(metrics_of_each_label(self._metrics)):
             sums = metrics.frozen_sums
             of_numbers = metrics.spec.of_numbers
             score = partial(
-                sums.score, keys, live[:, at], labels[:, at], weights, of_numbers=of_numbers
+                sums.score, keys, live[:, head], labels[:, head], weights, of_numbers=of_numbers
             )
             if metrics.spec.is_ranked:
                 score = partial(score, slates=prepared.records.slate_starts)
+
             score()
             if prepared.frozen:  # a new check discards the previous check's unscored predictions
                 self._flush_predictions()
                 sums.constant = metrics.running.mean_label()
-                sums.pending = {key: values[at] for key, values in prepared.frozen.items()}
+                sums.pending = {key: values[head] for key, values in prepared.frozen.items()}
                 score()
 
     def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:

@@ -42,7 +42,8 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
 def _merge_metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     try:
         spec = MetricsSpec.from_dict(states[-1]["spec"])
-        merged, part = new_metrics(spec), new_metrics(spec)
+        merged = new_metrics(spec)
+        part = new_metrics(spec)
         for state in states:
             part.restore(state)
             merged.merge(part)

@@ -33,7 +33,7 @@ class _WrittenOffsets(NamedTuple):
 class _Line(NamedTuple):
     """A line to append to the dead-letter file, with the partition offset to record once it is written."""
 
-    marks: dict[str, int]
+    marks: dict[str, int]  # the field of _WrittenOffsets in which to record it
     partition: str
     upto: int
     text: str
@@ -80,12 +80,14 @@ class Quarantine:
         self.dropped_positions = 0
         self.unwritten = 0
         self.write_errors = 0
+
         self._path = Path(path) if path is not None else None
         self._max_bytes = max_bytes
         self._n_bytes = 0
         self._reasons: Counter[str] = Counter()
         self._counted_upto: dict[str, int] = {}
         self._dropped_upto: dict[str, int] = {}
+
         # The positions that the file covers. A restored state may be behind them.
         self._written = _WrittenOffsets({}, {})
         self._has_torn_line = False
@@ -124,34 +126,26 @@ class Quarantine:
 
     def add(self, rejected: Iterable[RejectedRecord]) -> int:
         """Count and write one batch's rejected records, and return how many were new."""
-        ordered = sorted(rejected, key=lambda r: (r.partition, r.offset))
-        new = [r for r in ordered if self._count_record(r.partition, r.offset, r.reason)]
         marks = self._written.records
-        self._write_dead_letters(
-            [
-                _Line(
-                    marks,
-                    r.partition,
-                    r.offset + 1,
-                    _to_json(
-                        partition=r.partition,
-                        offset=r.offset if r.in_file is None else r.in_file,
-                        **({} if r.in_file is None else {"position": r.offset}),
-                        reason=r.reason,
-                        **({} if r.value is None else {"value": r.value}),
-                        record=r.record,
-                    ),
+        new_records = 0
+        lines = []
+        for record in sorted(rejected, key=lambda record: (record.partition, record.offset)):
+            if not self._count_record(record.partition, record.offset, record.reason):
+                continue
+            new_records += 1
+            if record.offset >= marks.get(record.partition, 0):
+                lines.append(
+                    _Line(marks, record.partition, record.offset + 1, _record_to_json(record))
                 )
-                for r in new
-                if r.offset >= marks.get(r.partition, 0)
-            ]
-        )
-        return len(new)
+
+        self._write_dead_letters(lines)
+        return new_records
 
     def drop_batch(self, spans: Spans, reason: str) -> bool:
         """Count a dropped batch and write it to the dead-letter file. Return False if it was already counted."""
         if not self._count_batch(spans, reason):
             return False
+
         marks = self._written.batches
         first = spans[0]
         if first.begin >= marks.get(first.partition, 0):
@@ -186,6 +180,7 @@ class Quarantine:
     def _write_dead_letters(self, lines: Sequence[_Line]) -> None:
         if self._path is None or not lines:
             return
+
         data = ("\n" if self._has_torn_line else "").encode()
         written = 0
         for line in lines:
@@ -198,6 +193,7 @@ class Quarantine:
         self.unwritten += len(lines) - written
         if not written:
             return
+
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with self._path.open("ab") as file:
@@ -207,6 +203,7 @@ class Quarantine:
             self.unwritten += written
             self._has_torn_line = True  # a part of a line may have been written
             return
+
         self._has_torn_line = False
         self._n_bytes += len(data)
         for line in lines[:written]:
@@ -238,12 +235,14 @@ class Quarantine:
     def _load_line(self, line: bytes) -> None:
         try:
             entry = json.loads(line)
-            partition, reason = str(entry["partition"]), str(entry["reason"])
+            partition = str(entry["partition"])
+            reason = str(entry["reason"])
             if "offset" in entry:
                 offset = int(entry.get("position", entry["offset"]))
                 if self._count_record(partition, offset, reason):
                     self._written.records[partition] = offset + 1
                 return
+
             spans = tuple(
                 Span(str(part["partition"]), int(part["begin"]), int(part["end"]))
                 for part in (entry, *entry.get("and", ()))
@@ -262,6 +261,17 @@ def limit_reasons(reasons: Counter[str]) -> dict[str, int]:
     kept = sorted(named, key=lambda reason: (-reasons[reason], reason))[: _MAX_REASONS - 1]
     counts = {reason: reasons[reason] for reason in kept}
     return {**counts, OTHER_REASONS: reasons.total() - sum(counts.values())}
+
+
+def _record_to_json(record: RejectedRecord) -> str:
+    entry: dict[str, object] = {"partition": record.partition, "offset": record.offset}
+    if record.in_file is not None:
+        entry["offset"] = record.in_file
+        entry["position"] = record.offset
+    entry["reason"] = record.reason
+    if record.value is not None:
+        entry["value"] = record.value
+    return _to_json(**entry, record=record.record)
 
 
 def _to_json(**entry: Any) -> str:

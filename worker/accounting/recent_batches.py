@@ -37,7 +37,8 @@ _SIZE_MARGIN = 8
 class RecentBatches:
     """The examples that one worker trained on last. Recording a batch copies nothing. Not thread-safe.
 
-    recorded: The number of examples that were ever recorded. capacity: The most examples that the sample holds.
+    recorded: The number of examples that were ever recorded.
+    capacity: The most examples that the sample holds.
     """
 
     def __init__(

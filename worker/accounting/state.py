@@ -38,8 +38,11 @@ _SAVED_AS["passed_over"] = "positions_skipped"
 class PassProgress(NamedTuple):
     """A worker's early stopping (worker.early_stopping).
 
-    stream_end: The sum of the first pass's final offsets. partition: The worker's first partition.
-    records: The new records, including `held_out`. made, best_at: The passes at the last check, and the best.
+    stream_end: The sum of the first pass's final offsets.
+    partition: The worker's first partition.
+    records: The number of new records, including `held_out`.
+    made: The number of passes at the last check.
+    best_at: The number of passes at which the held-out loss was `best_loss`.
     generation: The fencing token of the assignment that made this progress. It is not saved.
     """
 
@@ -82,29 +85,36 @@ class WorkerState:
 
     def without_partitions(self, partitions: Positions) -> Self:
         """Return the state without the offsets of these partitions."""
-        was = self.quarantine
-        positions, counted, dropped = (
-            {name: at for name, at in offsets.items() if name not in partitions}
-            for offsets in (self.positions, was.counted_upto, was.dropped_upto)
+
+        def remaining(offsets: Mapping[str, int]) -> Positions:
+            return {name: offset for name, offset in offsets.items() if name not in partitions}
+
+        quarantine = replace(
+            self.quarantine,
+            counted_upto=remaining(self.quarantine.counted_upto),
+            dropped_upto=remaining(self.quarantine.dropped_upto),
         )
-        quarantine = replace(was, counted_upto=counted, dropped_upto=dropped)
-        return replace(self, positions=positions, quarantine=quarantine)
+        return replace(self, positions=remaining(self.positions), quarantine=quarantine)
 
     def encode(self) -> bytes:
         """Serialize the state. Raises WorkerStateError if it is too large."""
-        plain = msgpack.packb(
-            {
-                "metrics": self.metrics,
-                "quarantine": asdict(self.quarantine),
-                "positions": self.positions,
-                **dict.fromkeys(_REQUIRED, 0),
-                "examples": self.examples,
-                "event_ts_us": self.event_ts_us,
-                **{_SAVED_AS[name]: n for name, n in self.counters.counts().items() if n},
-                **({"passes": self.passes[:-1]} if self.passes else {}),
-                **({} if self.prior_examples is None else {"prior": self.prior_examples}),
-            }
-        )
+        fields: dict[str, object] = {
+            "metrics": self.metrics,
+            "quarantine": asdict(self.quarantine),
+            "positions": self.positions,
+            **dict.fromkeys(_REQUIRED, 0),
+            "examples": self.examples,
+            "event_ts_us": self.event_ts_us,
+        }
+        fields |= {
+            _SAVED_AS[name]: count for name, count in self.counters.counts().items() if count
+        }
+        if self.passes:
+            fields["passes"] = self.passes[:-1]  # without `generation`
+        if self.prior_examples is not None:
+            fields["prior"] = self.prior_examples
+
+        plain = msgpack.packb(fields)
         if len(plain) > _MOST_BYTES:
             raise WorkerStateError(
                 f"the worker's state takes {len(plain):,} bytes, over the limit of {_MOST_BYTES:,}; "
@@ -116,19 +126,19 @@ class WorkerState:
     def decode(cls, data: bytes) -> Self:
         """Deserialize the result of encode(). Raises WorkerStateError for any other data."""
         try:
-            found = msgpack.unpackb(_decompress_state(data))
+            fields = msgpack.unpackb(_decompress_state(data))
             return cls(
-                metrics=dict(found["metrics"]),
-                quarantine=_parse_quarantine(found["quarantine"]),
-                positions=_parse_counts(found["positions"]),
+                metrics=dict(fields["metrics"]),
+                quarantine=_parse_quarantine(fields["quarantine"]),
+                positions=_parse_counts(fields["positions"]),
                 # States of older versions lack some of these.
-                examples=int(found.get("examples", 0)),
-                event_ts_us=int(found.get("event_ts_us", 0)),
+                examples=int(fields.get("examples", 0)),
+                event_ts_us=int(fields.get("event_ts_us", 0)),
                 counters=TrainingCounters(
-                    **{name: int(found.get(saved, 0)) for name, saved in _SAVED_AS.items()}
+                    **{name: int(fields.get(saved, 0)) for name, saved in _SAVED_AS.items()}
                 ),
-                passes=PassProgress(*found["passes"]) if "passes" in found else None,
-                prior_examples=int(found.get("prior", found.get("examples", 0))),
+                passes=PassProgress(*fields["passes"]) if "passes" in fields else None,
+                prior_examples=int(fields.get("prior", fields.get("examples", 0))),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error
@@ -143,6 +153,7 @@ def _decompress_state(data: bytes) -> bytes:
         )
     if length > _MOST_BYTES:
         raise ValueError(f"the header declares {length} bytes; the limit is {_MOST_BYTES}")
+
     stream = zlib.decompressobj()
     plain = stream.decompress(data[_HEADER.size :], length + 1)
     if len(plain) != length or not stream.eof or stream.unused_data:
@@ -150,19 +161,19 @@ def _decompress_state(data: bytes) -> bytes:
     return plain
 
 
-def _parse_quarantine(found: Mapping[str, Any]) -> QuarantineState:
+def _parse_quarantine(fields: Mapping[str, Any]) -> QuarantineState:
     return QuarantineState(
-        records=int(found["records"]),
-        dropped_batches=int(found["dropped_batches"]),
-        dropped_positions=int(found["dropped_positions"]),
-        reasons=_parse_counts(found["reasons"]),
-        counted_upto=_parse_counts(found["counted_upto"]),
-        dropped_upto=_parse_counts(found["dropped_upto"]),
+        records=int(fields["records"]),
+        dropped_batches=int(fields["dropped_batches"]),
+        dropped_positions=int(fields["dropped_positions"]),
+        reasons=_parse_counts(fields["reasons"]),
+        counted_upto=_parse_counts(fields["counted_upto"]),
+        dropped_upto=_parse_counts(fields["dropped_upto"]),
     )
 
 
-def _parse_counts(found: Mapping[str, Any]) -> dict[str, int]:
-    return {str(name): int(count) for name, count in dict(found).items()}
+def _parse_counts(fields: Mapping[str, Any]) -> dict[str, int]:
+    return {str(name): int(count) for name, count in dict(fields).items()}
 
 
 def read_worker_state(manifest: Manifest) -> WorkerState | None:

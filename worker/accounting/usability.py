@@ -96,8 +96,8 @@ _ADVICE: Sequence[tuple[str, str]] = (
 
 def advice_for_rejection(reason: str) -> str:
     """Return advice on the setting that may fix records rejected for this reason."""
-    found = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
-    return next(found, "set train.quarantine to a file and inspect the rejected records there")
+    matching = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
+    return next(matching, "set train.quarantine to a file and inspect the rejected records there")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,12 +126,14 @@ class UsabilityMonitor:
         """Count a batch's records and rejections. `dropped` is the reason if the whole batch was dropped."""
         if self._max_share is None or not records:
             return
+
         blamed = Counter((record.reason, _truncate_value(record.value)) for record in rejected)
         if dropped is not None:
             blamed[dropped, None] += records - len(rejected)
         self._parts.append(_BatchCounts(records, blamed))
         self._records += records
         self._unusable += blamed.total()
+
         while self._records - self._parts[0].records >= WINDOW_RECORDS:
             gone = self._parts.popleft()
             self._records -= gone.records
@@ -153,16 +155,21 @@ class UsabilityMonitor:
             raise self._build_error()
 
     def _build_error(self) -> UnusableDataError:
-        reasons: Counter[str] = Counter()
+        """Return an error that names the most frequent reason, and that reason's most frequent value."""
         blamed: Counter[tuple[str, str | None]] = Counter()
         for part in self._parts:
             blamed.update(part.blamed)
+
+        reasons: Counter[str] = Counter()
         for (reason, _), count in blamed.items():
             reasons[reason] += count
         [(reason, count)] = reasons.most_common(1)
-        values = Counter(
-            {v: n for (why, v), n in blamed.items() if why == reason and v is not None}
-        )
+
+        values: Counter[str] = Counter()
+        for (value_reason, value), value_count in blamed.items():
+            if value_reason == reason and value is not None:
+                values[value] = value_count
+
         return UnusableDataError(
             records=self._records,
             unusable=self._unusable,

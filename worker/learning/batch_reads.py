@@ -33,10 +33,12 @@ class BatchReads:
         """Pull the rows of pairs of a table and its keys in one round trip, and keep them."""
         if not self._is_remote:
             return self._client.begin_pull({}, dense=dense).result()
+
         parts: dict[str, list[U64]] = {}
         for table, fids in keys:
             parts.setdefault(table, []).append(fids)
         wanted = {table: _sorted_distinct(np.concatenate(fids)) for table, fids in parts.items()}
+
         pulled = self._client.begin_pull(wanted, dense=dense).result()
         for table, fids in wanted.items():
             self._held.setdefault(table, []).insert(0, (fids, pulled.rows[table]))
@@ -46,15 +48,17 @@ class BatchReads:
         """Return copies of rows. The shards are called for each table whose keys no single prefetch covers."""
         if not self._held:
             return self._client.pull(wanted)
-        found = {}
+
+        cached = {}
         for table, fids in wanted.items():
             for keys, rows in self._held.get(table, ()):
-                at = keys.searchsorted(fids)
-                if at.max(initial=-1) < len(keys) and (keys[at] == fids).all():
-                    found[table] = rows.take(at, axis=0)
+                indexes = keys.searchsorted(fids)
+                if indexes.max(initial=-1) < len(keys) and (keys[indexes] == fids).all():
+                    cached[table] = rows.take(indexes, axis=0)
                     break
-        missing = {table: fids for table, fids in wanted.items() if table not in found}
-        return found | self._client.pull(missing) if missing else found
+
+        missing = {table: fids for table, fids in wanted.items() if table not in cached}
+        return cached | self._client.pull(missing) if missing else cached
 
 
 def _sorted_distinct(fids: U64) -> U64:

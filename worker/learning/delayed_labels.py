@@ -66,17 +66,24 @@ class DelayedLabels:
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
         is_usable = np.isin(arrivals.places, usable)
+
         for span, rows in _group_by_partition(arrivals, labels=True):
             offsets = arrivals.offsets[rows]
             with _translate_disk_errors():
                 is_saved, dropped = self._values.find(span.partition, offsets)
+
             # Records that are shown in this same batch have not been saved yet, so look for them in the batch.
-            for shown, own in _group_by_partition(arrivals, labels=False):
+            for shown, shown_rows in _group_by_partition(arrivals, labels=False):
                 if span.partition.startswith(f"{shown.partition}#"):
                     is_here = (shown.begin <= offsets) & (offsets < shown.end)
-                    is_served = np.isin(offsets, arrivals.offsets[own[is_usable[own]]])
-                    is_saved[is_here], dropped[is_here] = is_served[is_here], ~is_served[is_here]
-            is_dropped[rows], is_lost[rows] = dropped, ~is_saved & ~dropped
+                    is_served = np.isin(
+                        offsets, arrivals.offsets[shown_rows[is_usable[shown_rows]]]
+                    )
+                    is_saved[is_here] = is_served[is_here]
+                    dropped[is_here] = ~is_served[is_here]
+
+            is_dropped[rows] = dropped
+            is_lost[rows] = ~is_saved & ~dropped
         return arrivals.places[is_dropped & is_usable], arrivals.places[is_lost & is_usable]
 
     def record_predictions(
@@ -89,19 +96,26 @@ class DelayedLabels:
         """
         places = np.empty(0, np.int64) if seen is None else seen.places
         records = arrivals.rows_at_positions(places)
-        is_shown = ~arrivals.is_labeled[records] & (True if seen is None else seen.groups >= 0)
+        is_shown = ~arrivals.is_labeled[records]
+        if seen is not None:
+            # A record without a slate only updates state (CountedExamples.with_reads_at_slate_starts).
+            is_shown &= seen.groups >= 0
         shown = np.flatnonzero(is_shown)
         shown = shown[np.argsort(places[shown], kind="stable")]
         batch = replace(select_rows(enriched, shown), labels=None)
         records = records[shown]
+
         predictions = np.empty(0, np.float32)
         if batch.size:
             predictions = predict_batch(self._model, self._client, self._lookups, batch)
         batch = replace(batch, served=predictions)
+
         for span, rows in _group_by_partition(arrivals, labels=False):
-            own = np.flatnonzero(np.isin(records, rows))
+            examples = np.flatnonzero(np.isin(records, rows))
             with _translate_disk_errors():
-                self._values.put(span, arrivals.offsets[records[own]], select_rows(batch, own))
+                self._values.put(
+                    span, arrivals.offsets[records[examples]], select_rows(batch, examples)
+                )
 
     def with_served_values(
         self, prepared: PreparedBatch, arrivals: Arrivals, batch: Batch
@@ -112,10 +126,12 @@ class DelayedLabels:
         records = arrivals.rows_at_positions(prepared.records.places)
         items = prepared.records.item_indices()
         for span, rows in _group_by_partition(arrivals, labels=True):
-            own = np.flatnonzero(np.isin(records, rows))
-            offsets = arrivals.offsets[records[own]]
+            examples = np.flatnonzero(np.isin(records, rows))
+            offsets = arrivals.offsets[records[examples]]
             with _translate_disk_errors():
-                batch = self._values.restore_into(batch, own, span.partition, offsets, items[own])
+                batch = self._values.restore_into(
+                    batch, examples, span.partition, offsets, items[examples]
+                )
                 self._release_segments(span, int(arrivals.oldest[rows].max(initial=0)))
         return batch
 

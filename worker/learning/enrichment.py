@@ -58,6 +58,7 @@ class EnrichmentStep:
         self._lookups = LookupBuilder(context.layout.tables)
         self._needs_lookups = context.needs_lookups
         self._in_flight = context.in_flight
+
         self._delayed: DelayedLabels | None = None
         if waiting is not None:
             from trilith.worker.learning import delayed_labels
@@ -70,62 +71,72 @@ class EnrichmentStep:
         """Return a batch without its duplicates, and with its stateful features and state updates."""
         prepared = ready.prepared
         keys = ready.prepared.keys
-        are_stale = self._changes_ids
+        are_lookups_stale = self._changes_ids
+
         # Drop duplicates first, so that the enrichers read state only for the remaining examples.
-        if (
-            keys is not None
-            and len(keys.fids)
-            and (found := keys.duplicate_mask(self._pull_state_rows)) is not None
-        ):
-            prepared = drop_examples(prepared, keys.places[found])
-            are_stale = True
-            prepared = replace(prepared, repeated=int(found.sum()))
-            keys = keys.subset(np.flatnonzero(~found))
+        if keys is not None and len(keys.fids):
+            is_duplicate = keys.duplicate_mask(self._pull_state_rows)
+            if is_duplicate is not None:
+                prepared = drop_examples(prepared, keys.places[is_duplicate])
+                prepared = replace(prepared, repeated=int(is_duplicate.sum()))
+                keys = keys.subset(np.flatnonzero(~is_duplicate))
+                are_lookups_stale = True
         updates = {} if keys is None else keys.state_updates()
-        in_flight = [PendingUpdate(table, update) for table, update in updates.items()]
-        state = BatchState(updates)
-        delayed = self._delayed
-        arrivals = prepared.arrivals
-        if delayed is not None and arrivals is not None:
-            dropped, lost = delayed.find_unmatched_labels(prepared, arrivals)
+        pending = [PendingUpdate(table, update) for table, update in updates.items()]
+
+        if self._delayed is not None and prepared.arrivals is not None:
+            dropped, lost = self._delayed.find_unmatched_labels(prepared, prepared.arrivals)
             if len(dropped) or len(lost):
                 prepared = _drop_labels(prepared, dropped, lost)
-                are_stale = True
-        if self._enrichers or arrivals is not None or prepared.seen is not None:
-            batch = prepared.batch
-            seen = prepared.seen
-            enriched = batch
-            if seen is not None and seen.batch.size:
-                needs_all = arrivals is not None
-                examples, event_ts_us = self._enrich(seen, updates, in_flight, needs_all=needs_all)
-                batch = _copy_stateful_features(batch, examples, seen.learned)
-                enriched = seen.batch if seen.is_late else examples.to_batch()
-                if prepared.updates is not None:
-                    updates |= _new_item_updates(prepared.updates, prepared.batch.names, seen.batch)
-                    event_ts_us = max(
-                        event_ts_us, int(prepared.updates.counted.batch.event_ts_us.max())
-                    )
-                state = BatchState(updates, event_ts_us, survives_drop=True)
-            if delayed is not None and arrivals is not None:
-                delayed.record_predictions(arrivals, seen, enriched)
-                batch = delayed.with_served_values(prepared, arrivals, batch)
-            records = InputRows(prepared.records.columns, batch.event_ts_us)
-            for enricher in self._enrichers:
-                batch = enricher.with_served_values(batch, records)
-            seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
-            prepared = replace(prepared, batch=batch, seen=seen)
-        lookups = ready.lookups
-        flat = ready.flat
-        if are_stale:
+                are_lookups_stale = True
+
+        if self._enrichers or prepared.arrivals is not None or prepared.seen is not None:
+            prepared, state = self._fill_in_features(prepared, updates, pending)
+        else:
+            state = BatchState(updates)
+
+        if are_lookups_stale:
             lookups = self._lookups.build(prepared.batch) if self._needs_lookups else {}
-            flat = None
-        return Ready(prepared, lookups, state, flat, pending=in_flight)
+            return Ready(prepared, lookups, state, flat=None, pending=pending)
+        return Ready(prepared, ready.lookups, state, ready.flat, pending=pending)
+
+    def _fill_in_features(
+        self, prepared: PreparedBatch, updates: dict[str, StateUpdate], pending: list[PendingUpdate]
+    ) -> tuple[PreparedBatch, BatchState]:
+        """Return the batch with its stateful features, and the state to push. Extends `updates` and `pending`."""
+        batch = prepared.batch
+        seen = prepared.seen
+        arrivals = prepared.arrivals
+        enriched = batch
+        state = BatchState(updates)
+
+        if seen is not None and seen.batch.size:
+            needs_all = arrivals is not None
+            examples, event_ts_us = self._enrich(seen, updates, pending, needs_all=needs_all)
+            batch = _copy_stateful_features(batch, examples, seen.learned)
+            enriched = seen.batch if seen.is_late else examples.to_batch()
+            if prepared.updates is not None:
+                updates |= _new_item_updates(prepared.updates, prepared.batch.names, seen.batch)
+                latest_update_us = int(prepared.updates.counted.batch.event_ts_us.max())
+                event_ts_us = max(event_ts_us, latest_update_us)
+            state = BatchState(updates, event_ts_us, survives_drop=True)
+
+        # If the values that an example was served with are known, they replace the current ones.
+        if self._delayed is not None and arrivals is not None:
+            self._delayed.record_predictions(arrivals, seen, enriched)
+            batch = self._delayed.with_served_values(prepared, arrivals, batch)
+        records = InputRows(prepared.records.columns, batch.event_ts_us)
+        for enricher in self._enrichers:
+            batch = enricher.with_served_values(batch, records)
+
+        seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
+        return replace(prepared, batch=batch, seen=seen), state
 
     def _enrich(
         self,
         seen: CountedExamples,
         updates: dict[str, StateUpdate],
-        in_flight: list[PendingUpdate],
+        pending: list[PendingUpdate],
         *,
         needs_all: bool,
     ) -> tuple[Examples, int]:
@@ -145,37 +156,33 @@ class EnrichmentStep:
             variables=self._client.begin_pull({}, dense="small").result().dense if pulls else {},
             awaits_labels=needs_all,
         )
+
         results = self._enrichment.run(examples, self._pull_state_rows)
-        for enricher, found in results:
-            used = found.updates[:, 0].view(np.uint32)
-            some = np.flatnonzero(
-                used | found.rows[:, 0].view(np.uint32) if enricher.expires else used
-            )
-            update = updates[enricher.table] = StateUpdate(
-                found.fids[some], found.updates.take(some, axis=0)
-            )
+        for enricher, result in results:
+            # A row is empty if its first word is 0. If the table expires, an empty update still renews a stored row.
+            first_words = result.updates[:, 0].view(np.uint32)
+            if enricher.expires:
+                first_words = first_words | result.rows[:, 0].view(np.uint32)
+            pushed = np.flatnonzero(first_words)
+            update = StateUpdate(result.fids[pushed], result.updates.take(pushed, axis=0))
+            updates[enricher.table] = update
+
             # Later batches must see this update, but cannot tell whether the shard has applied it yet. If applying it
             # twice is harmless, they merge it into the rows that they pull. Otherwise they use the rows computed here.
             rule = enricher.rule if enricher.rule.is_idempotent else None
-            later = update if rule else StateUpdate(found.fids, found.rows)
-            in_flight.append(PendingUpdate(enricher.table, later, rule))
-        times_us = [found.event_ts_us for _, found in results]
+            later = update if rule else StateUpdate(result.fids, result.rows)
+            pending.append(PendingUpdate(enricher.table, later, rule))
+
+        times_us = [result.event_ts_us for _, result in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
     def _pull_state_rows(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
-        for pending in (pending for batch in self._in_flight for pending in batch.pending):
-            table = pending.table
-            later = pending.update
-            rule = pending.rule
-            if table in wanted and len(order := pending.fid_sort_order):
-                at = np.searchsorted(later.fids, wanted[table], sorter=order)
-                at = order[np.minimum(at, len(order) - 1)]
-                found = later.fids[at] == wanted[table]
-                rows = pulled[table]
-                new = later.rows[at[found]]
-                rows[found] = new if rule is None else rule.merge(rows[found], new)
+        for batch in self._in_flight:
+            for pending in batch.pending:
+                if pending.table in wanted:
+                    pending.apply_to(wanted[pending.table], pulled[pending.table])
         return pulled
 
 
@@ -190,11 +197,12 @@ def _new_item_updates(
     """
     if updates.names is None:
         return {}
-    found = {table: StateUpdate.for_ttl_renewal(fids) for table, fids in updates.items.items()}
+    renewals = {table: StateUpdate.for_ttl_renewal(fids) for table, fids in updates.items.items()}
+
     both = [updates.names] if trained is None else [updates.names, trained]
     fids, first = np.unique(np.concatenate([names.fids for names in both]), return_index=True)
     texts = np.concatenate([names.texts for names in both])
-    return found | id_string_updates(
+    return renewals | id_string_updates(
         replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
     )
 
@@ -205,13 +213,14 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
         return replace(
             batch, columns=examples.batch.columns_with(examples.columns), dense=examples.dense
         )
+
     source = examples.batch
     filled = Batch(source.size, examples.columns, examples.dense, source.event_ts_us)
     if (rows < 0).any():
         # An example that maps to -1 keeps the feature values that it came with. The current state could leak its label.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
-        own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
-        filled = concat_batches([filled, own])
+        original = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
+        filled = concat_batches([filled, original])
     filled = select_rows(filled, rows)
     return replace(batch, columns=batch.columns_with(filled.columns), dense=filled.dense)
 

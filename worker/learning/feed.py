@@ -61,8 +61,10 @@ class ViewCountStep:
         seen = ready.prepared.seen
         if seen is None or not seen.batch.size:
             return ready
-        names = self._exposure.rules.user or self._item, self._item
-        shown = extract_exposures(seen, *(seen.batch.columns[name].fids for name in names))
+
+        columns = seen.batch.columns
+        users = columns[self._exposure.rules.user or self._item].fids
+        shown = extract_exposures(seen, users, columns[self._item].fids)
         return ready.with_updates(self._exposure.count_impressions(shown, self._pull).updates)
 
 
@@ -77,25 +79,37 @@ def feed_updates(
     """Return the updates to a feed's own tables, such as view counts. `users` has one ID per record of `seen`."""
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
     shown = extract_exposures(seen, users, items)
-    moves = {}
-    if guests is not None and len(
-        logins := np.flatnonzero((users != guests) & ~is_anonymous(guests))
-    ):
-        known, first = np.unique(guests[logins], return_index=True)
-        views = pull({VIEWS: known})[VIEWS].view(np.uint32)
-        at = np.flatnonzero(views[:, HISTORY_USED])
-        moves[VIEWS] = guest_history_transfers(views[at], known[at], users[logins[first[at]]])
-        if retrieval.labels is not None:
-            from trilith.model.recommender.label_sums import USER_LABELS, guest_sum_transfers
-
-            sums = pull({USER_LABELS: known})[USER_LABELS]
-            moves[USER_LABELS] = guest_sum_transfers(sums, known, users[logins[first]])
+    moves = {} if guests is None else _guest_transfers(retrieval, users, guests, pull)
     counted = retrieval.exposure.count_impressions(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
     return concat_updates(
         moves, counted.updates, *(source.feedback_updates(feedback) for source in sources)
     )
+
+
+def _guest_transfers(
+    retrieval: Retrieval, users: U64, guests: U64, pull: Pull
+) -> dict[str, StateUpdate]:
+    """Return the updates that move each guest's views and label sums to the first user who logs in as that guest."""
+    logins = np.flatnonzero((users != guests) & ~is_anonymous(guests))
+    if not len(logins):
+        return {}
+    former_guests, first = np.unique(guests[logins], return_index=True)
+    new_owners = users[logins[first]]
+
+    views = pull({VIEWS: former_guests})[VIEWS].view(np.uint32)
+    filled = np.flatnonzero(views[:, HISTORY_USED])
+    moves = {
+        VIEWS: guest_history_transfers(views[filled], former_guests[filled], new_owners[filled])
+    }
+
+    if retrieval.labels is not None:
+        from trilith.model.recommender.label_sums import USER_LABELS, guest_sum_transfers
+
+        sums = pull({USER_LABELS: former_guests})[USER_LABELS]
+        moves[USER_LABELS] = guest_sum_transfers(sums, former_guests, new_owners)
+    return moves
 
 
 def click_model_step(
@@ -117,20 +131,23 @@ def click_model_step(
     clicks = retrieval.clicks
     assert batch.impressions is not None  # noqa: S101  # the caller has a feed
     assert clicks is not None  # noqa: S101
+
     labels = batch.impressions.clicks
     inputs = batch.impressions.inputs.copy()
     is_impression = batch.has_effect(Effect.IS_IMPRESSION)
-    of_sources = inputs[:, : clicks.scorer_inputs.start]
+    of_sources = inputs[:, : clicks.scorer_inputs.start]  # a view, so writes change `inputs`
     is_lacking = is_impression & np.isnan(of_sources).all(axis=1)
     if seen is not None:
         rows = np.flatnonzero(is_lacking & (seen.training_rows >= 0))
         if len(rows):
             current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, reads)
             of_sources[rows] = current[:, : clicks.scorer_inputs.start]
+
     rows = np.flatnonzero(is_impression & ~np.isnan(of_sources).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
     if not len(rows):
         return predictions, {}
+
     inputs = clicks.with_positions(inputs[rows], batch.impressions.positions[rows])
     predictions[rows] = clicks.probabilities(dense[CLICKS], inputs)
     weights = None if batch.weights is None else batch.weights[rows]
@@ -151,23 +168,31 @@ def _recompute_inputs(
     wanted = fids_to_values(items[rows])
     times_us = prepared.batch.event_ts_us[rows]
     slates = prepared.records.slate_starts[rows]
-    is_next = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
-    firsts = np.flatnonzero(np.append(True, is_next))
-    owners = np.append(0, np.cumsum(is_next))
-    places = np.arange(len(rows)) - firsts[owners]
+
+    # Consecutive impressions of a user form one request if they share their time or their slate.
+    starts_request = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
+    firsts = np.flatnonzero(np.append(True, starts_request))
+    request_of_row = np.append(0, np.cumsum(starts_request))
+
+    # Each request's shown items become extra candidates: int64[request, place], padded with -1.
+    places = np.arange(len(rows)) - firsts[request_of_row]
     extra = np.full((len(firsts), places.max() + 1), -1)
-    extra[owners, places] = wanted
-    own = users[firsts]
+    extra[request_of_row, places] = wanted
+
+    request_users = users[firsts]
     pull = reads.pull
-    requests = Requests.from_rows(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
+    requests = Requests.from_rows(
+        request_users, times_us[firsts] / _US, pull({USERS: request_users})[USERS]
+    )
     contexts = context_fids(retrieval.state, prepared.batch)[rows[firsts]]
     reads.prefetch(retrieval.request_keys(requests, pull))
     requests = retrieval.with_feed_inputs(requests, contexts, pull)
-    found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
-    inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))
-    at, candidates = found.listed.find(owners, wanted)
+    retrieved = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
+    inputs = retrieval.click_inputs(retrieved, retrieval.ranker.scores(dense[RANKER], retrieved.x))
+    matched, candidates = retrieved.listed.find(request_of_row, wanted)
+
     # Skip an impression if the user's history has later events, because they may include its click.
-    in_time = (requests.times_s[:, 0] <= requests.now_s)[owners[at]]
+    in_time = (requests.times_s[:, 0] <= requests.now_s)[request_of_row[matched]]
     current = np.full((len(rows), inputs.shape[1]), np.nan, np.float32)
-    current[at[in_time]] = inputs[candidates[in_time]]
+    current[matched[in_time]] = inputs[candidates[in_time]]
     return current

@@ -51,28 +51,35 @@ def label_step(
     impressions = seen.batch.impressions
     assert model is not None  # noqa: S101  # the caller has a feed with several labels
     assert impressions is not None  # noqa: S101
-    labels = impressions.labels
-    rows = np.flatnonzero(~np.isnan(labels).all(axis=1) & ~seen.batch.is_kind(Kind.READ))
     assert retrieval.exposure is not None  # noqa: S101
+    assert retrieval.clicks is not None  # noqa: S101
+
+    labels = impressions.labels
+    has_label = ~np.isnan(labels).all(axis=1)
+    rows = np.flatnonzero(has_label & ~seen.batch.is_kind(Kind.READ))
     counted = retrieval.exposure.count_impressions(extract_exposures(seen, users, items), pull)
     if not len(rows):
         return {}, {PROMISING: model.list_update(counted.items, counted.outcomes, None, pull)}, seen
+
+    # The click's probability is an input of the other labels. Prefer the predictions that training has just made.
     clicks = _click_probabilities(retrieval, impressions, dense, counted.outcomes.overall_ctr)
     learned = seen.training_rows
     is_predicted = (learned >= 0) & ~np.isnan(predicted)
     clicks[learned[is_predicted]] = predicted[is_predicted]
+
     batch = select_rows(seen.batch, rows)
     groups = model.affinities.example_groups(batch, items[rows], np.arange(len(rows)))
     numbers = model.affinities.stored_numbers(fids_to_values(items[rows]), pull)
-    assert retrieval.clicks is not None  # noqa: S101
     logits = impressions.inputs[rows][:, retrieval.clicks.scorer_inputs]
     pairs = Pairs(users[rows], groups, numbers, clicks[rows], logits)
+
     scaled = scale_sample_weights(replace(batch, labels=impressions.clicks[rows]), LOGISTIC, dense)
     samples, parts = model.train(pairs, labels[rows], pull, scaled.batch.weights)
     updates = concat_updates(*parts)
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull
     )
+
     # Remove the records that only deliver a final label. They can be days old, so they are not new events or logins.
     return samples, updates, seen.without_kind(Kind.FINAL_LABEL)
 
@@ -85,8 +92,9 @@ def _click_probabilities(
     assert clicks is not None  # noqa: S101  # the caller has a feed
     inputs = impressions.inputs
     positions = impressions.positions
+    lacks_inputs = np.isnan(inputs[:, : clicks.scorer_inputs.start]).all(axis=1)
     return np.where(
-        np.isnan(inputs[:, : clicks.scorer_inputs.start]).all(axis=1),
+        lacks_inputs,
         overall_ctr * position_bias_weights(positions),
         clicks.probabilities(dense[CLICKS], clicks.with_positions(inputs, positions)),
     )

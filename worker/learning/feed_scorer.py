@@ -60,25 +60,31 @@ class ScorerTraining:
         batch = concat_batches([select_rows(prepared.batch, rows), *late])
         if not batch.size:
             return step
+
         lookups = self._lookups.build(batch)
         fids = {table: lookup.fids for table, lookup in lookups.items()}
         pulled = self._client.begin_pull(fids, dense=True).result()
         shown = _impressions(batch)
-        if np.isnan(logits := shown.inputs[:, self._logits]).any():
+
+        logits = shown.inputs[:, self._logits]
+        if np.isnan(logits).any():
             request = replace(batch, labels=None, impressions=None)
             current = self._model.forward(
                 Inputs(request, lookups, pulled.rows, pulled.dense)
             ).reshape(logits.shape)
             np.copyto(logits, current, where=np.isnan(logits) & np.isfinite(current))
             self._write_logits(prepared, rows, late_rows, logits)
+
         labels = shown.clicks.copy()
         if self._model.loss.heads:
             # A record that delivers a final label must not train the click again, as its impression already did.
             labels[len(rows) :] = np.nan
             labels = np.column_stack([labels, shown.labels])
-        if (slates := prepared.slates) is not None:  # add a one-item slate for each late label
+        slates = prepared.slates
+        if slates is not None:  # add a one-item slate for each late label
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         batch = replace(batch, labels=labels)
+
         trained = self._gradients(Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates))
         step = replace(step, rows=trained.rows, dense=trained.dense)
         if trained.dropped is None and trained.spoilers is None:
@@ -94,8 +100,12 @@ class ScorerTraining:
         """
         seen = prepared.seen
         raw = prepared.raw
-        if seen is None or not len(rows := np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))):
+        if seen is None:
             return np.empty(0, np.int64), []
+        rows = np.flatnonzero(seen.batch.is_kind(Kind.FINAL_LABEL))
+        if not len(rows):
+            return rows, []
+
         batch = select_rows(seen.batch, rows)
         if raw is not None:  # use logged histories, as the current ones would leak the user's click
             records = raw.select_rows(np.searchsorted(raw.places, seen.places[rows]))
@@ -113,11 +123,12 @@ class ScorerTraining:
         logits: The logits for `rows` of the training batch, followed by the logits for `late_rows` of `prepared.seen`.
         """
         _impressions(prepared.batch).inputs[rows, self._logits] = logits[: len(rows)]
-        if (seen := prepared.seen) is not None:
-            counted = np.append(seen.training_rows[rows], late_rows)
-            _impressions(seen.batch).inputs[counted[counted >= 0], self._logits] = logits[
-                counted >= 0
-            ]
+
+        seen = prepared.seen
+        if seen is not None:
+            seen_rows = np.append(seen.training_rows[rows], late_rows)
+            is_seen = seen_rows >= 0
+            _impressions(seen.batch).inputs[seen_rows[is_seen], self._logits] = logits[is_seen]
 
     def _gradients(self, inputs: Inputs) -> TrainingStep:
         """Compute the scorer's gradients, leaving out the examples that make them NaN or infinite.
@@ -127,7 +138,7 @@ class ScorerTraining:
         step = compute_checked_step(self._model, inputs)
         if step.dropped is not None or step.spoilers is not None:
             self._failures += 1
-            if self._failures.bit_count() == 1:
+            if self._failures.bit_count() == 1:  # at each power of two
                 logger.warning(
                     "the model's output or gradients were not finite in %d batches, so it skipped some impressions, "
                     "which the feed still counts; check the numeric features and the learning rates",

@@ -78,8 +78,8 @@ class FrozenModel:
 
         If any shard is remote, no copy is made, because it would have to cross the network.
         """
-        here = [shard for shard in shards if isinstance(shard, WeightsShard)]
-        self._shards = here if len(here) == len(shards) else ()
+        local = [shard for shard in shards if isinstance(shard, WeightsShard)]
+        self._shards = local if len(local) == len(shards) else ()
         self._weights = None
         self._clock_us = 0
 
@@ -87,12 +87,15 @@ class FrozenModel:
         """Return the frozen model's predictions for a sample of a just-trained batch, or None."""
         if not self._shards or not batch.size:
             return None
+
         self._example_budget += self._share * batch.size
         self._row_budget += _ROWS_PER_FID * (self._fields * batch.size + _FIDS_PER_BATCH)
         if self._weights is None and not self._can_afford_weight_copy:
             return None
+
         self._clock_us = max(self._clock_us, int(batch.event_ts_us.max()))
         compared = None if self._weights is None else self._predict_at_target_age(batch)
+
         is_old = self._clock_us >= self._frozen_us + _LATEST * self._delay_us
         if is_old or self._example_budget < 1:
             self._weights = None
@@ -112,12 +115,13 @@ class FrozenModel:
     def freeze(self) -> None:
         """Copy the current weights. If the model is too large to copy, disable the frozen model."""
         most_rows = _MOST_ROWS // max(1, len(self._shards))
-        found = [shard.copy_weights(most_rows) for shard in self._shards]
-        copies = [copy for copy in found if copy is not None]
-        if not copies or len(copies) < len(found):
+        results = [shard.copy_weights(most_rows) for shard in self._shards]
+        copies = [copy for copy in results if copy is not None]
+        if not copies or len(copies) < len(results):
             self._shards = ()
             self._weights = None
             return
+
         if self._empty is None:
             self._empty = create_empty_tables(copies[0].spec)
         self._weights = FrozenWeights(copies, self._empty)
@@ -138,8 +142,10 @@ class FrozenModel:
     def _predict_at_target_age(self, batch: Batch) -> FrozenPredictions | None:
         """Predict with the frozen weights on examples that are 1 to 1.5 times `frozen_s` newer than them."""
         age_us = batch.event_ts_us - self._frozen_us
-        ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
-        rows: I64 = ripe[: int(self._example_budget)]
+        in_age_range = np.flatnonzero(
+            (age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us)
+        )
+        rows: I64 = in_age_range[: int(self._example_budget)]
         if not len(rows):
             return None
         self._example_budget -= len(rows)

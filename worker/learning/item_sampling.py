@@ -39,6 +39,7 @@ class ItemSamplingStep:
         item = self._shares.item
         if not whole.size:
             return ready
+
         is_positive = require_labels(whole).reshape(whole.size, -1)[:, 0] > 0
         rows, is_example = self._choose_rows(ready.prepared, is_positive)
         trained = rows[is_example[rows]]
@@ -52,6 +53,7 @@ class ItemSamplingStep:
         sampled = np.flatnonzero(is_positive[rows] | self._has_drawn_negatives)
         # A module never gets fewer than two rows (see ModuleSpec.outputs).
         sampled = np.resize(sampled, max(len(sampled), 2))
+
         positives = whole.columns[item.name].fids[is_positive]
         shares = self._shares.estimate(lookups[item.table].fids, self._pull, positives)
         items = SampledItems(
@@ -67,18 +69,19 @@ class ItemSamplingStep:
         rows = np.arange(len(is_positive))
         is_copy = rows >= len(is_chosen)  # replayed examples have no records, and are always kept
         is_example = is_positive | is_copy | (not self._has_drawn_negatives)
+
         # A drawn negative belongs to the example before it.
         owners = np.maximum.accumulate(rows * is_example)
-        return rows[np.append(is_chosen, is_copy[is_copy])[owners]], is_example
+        is_kept = np.append(is_chosen, np.ones(np.count_nonzero(is_copy), np.bool_))
+        return rows[is_kept[owners]], is_example
 
 
 def _take(batch: Batch, lookups: dict[str, Lookup], rows: I64) -> tuple[Batch, dict[str, Lookup]]:
     """Return some rows of a batch, and their indices into its lookups."""
     if np.array_equal(rows, np.arange(batch.size)):
         return batch, lookups
-    return select_rows(batch, rows), {
-        table: one.take(batch, rows) for table, one in lookups.items()
-    }
+    selected = {table: lookup.take(batch, rows) for table, lookup in lookups.items()}
+    return select_rows(batch, rows), selected
 
 
 def _select_examples(ready: Ready, rows: I64) -> Ready:
@@ -87,6 +90,7 @@ def _select_examples(ready: Ready, rows: I64) -> Ready:
     sample = ready.sample
     # If the enrichment has stored names, they already include these.
     ready = ready.with_updates({**id_string_updates(prepared.batch), **ready.state.updates})
+
     rows = rows[: len(rows) - prepared.replayed]
     counts = None if prepared.counts is None else prepared.counts[rows]
     prepared = replace(prepared, batch=replace(prepared.batch, names=None), counts=counts)

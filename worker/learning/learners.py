@@ -26,7 +26,7 @@ from trilith.worker.learning.step import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Lookup, SampledItems
     from trilith.model.features import FeatureLayout
     from trilith.model.features.flatten import Flat
@@ -54,6 +54,18 @@ class PendingUpdate:
     @cached_property
     def fid_sort_order(self) -> I64:
         return np.argsort(self.update.fids)
+
+    def apply_to(self, fids: U64, rows: F32) -> None:
+        """Apply the update in place to `rows`, which were pulled for `fids`."""
+        order = self.fid_sort_order
+        if not len(order):
+            return
+
+        positions = np.searchsorted(self.update.fids, fids, sorter=order)
+        matches = order[np.minimum(positions, len(order) - 1)]
+        is_updated = self.update.fids[matches] == fids
+        new = self.update.rows[matches[is_updated]]
+        rows[is_updated] = new if self.rule is None else self.rule.merge(rows[is_updated], new)
 
 
 class PlannedPush(NamedTuple):
@@ -109,6 +121,7 @@ class BatchOutcome(NamedTuple):
         """Return the outcome, after replacing the examples' training weights with their weights in the metrics."""
         if prepared.counts is not None:
             return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
+
         batch = prepared.batch
         unit = learned.metrics_unit
         if unit != 1 and batch.weights is not None:
@@ -243,6 +256,7 @@ class BatchLearner(SynchronousLearner):
         batch = ready.prepared.batch
         clock = self._stages.clock
         began_s = clock.monotonic_s()
+
         self._stages.at = "pull"
         pulled = None
         if batch.size == 0:
@@ -255,6 +269,7 @@ class BatchLearner(SynchronousLearner):
             self._stages.at = "compute"
             step = compute_step(self._model, ready.inputs(pulled))
             computed_s = clock.monotonic_s()
+
         self._stages.at = "push"
         try:
             receipt = self._push(ready, step, pulled)
@@ -263,6 +278,7 @@ class BatchLearner(SynchronousLearner):
             inputs = ready.inputs(pulled)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
             receipt = self._push(ready, step, pulled)
+
         self._stages.add("pull", pulled_s - began_s)
         self._stages.add("compute", computed_s - pulled_s)
         self._stages.add("push", clock.monotonic_s() - computed_s)
@@ -281,17 +297,19 @@ def batches_with_lookups(
 ) -> Iterator[Ready]:
     """Yield each batch with the forms of its feature IDs that a learner needs. Runs on the reader thread.
 
-    lookups: Whether to deduplicate the feature IDs. flat: Whether to flatten them by example.
+    lookups: Whether to deduplicate the feature IDs.
+    flat: Whether to flatten them by example.
     """
     builder = LookupBuilder(layout.tables) if lookups else None
     flattener = Flattener(layout.fields) if flat else None
     try:
         for prepared in batches:
-            batch, known = prepared.batch, prepared.lookups
-            yield Ready(
-                prepared,
-                {} if builder is None else builder.build(batch) if known is None else known,
-                flat=None if flattener is None else flattener.flatten(batch),
-            )
+            by_table = prepared.lookups
+            if builder is None:
+                by_table = {}
+            elif by_table is None:
+                by_table = builder.build(prepared.batch)
+            by_example = None if flattener is None else flattener.flatten(prepared.batch)
+            yield Ready(prepared, by_table, flat=by_example)
     finally:
         close_stream(batches)

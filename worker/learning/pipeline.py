@@ -65,19 +65,25 @@ class PipelinedLearner(CloseOnExit):
             raise ValueError(
                 f"staleness must be at least 1, not {staleness}; use BatchLearner for 0"
             )
+
         self._model = model
         self._compensation = compensation
         self._client = client
         self._staleness = staleness
         self._generation = generation
         self._stages = stages
+
         self._changed = threading.Condition()
         self._offered = self._acknowledged = 0
+
+        # A batch is in `_ahead` until it is computed, in `_unsent` until its push starts, in `_in_flight` until that
+        # push is acknowledged, and in `_settled` until collect(). `_uncollected` has the calls that _ack_loop() awaits.
         self._ahead: deque[_InFlightBatch] = deque()
         self._unsent: tuple[_InFlightBatch, TrainingStep] | None = None
         self._in_flight: deque[tuple[_InFlightBatch, TrainingStep]] = deque()
         self._uncollected: deque[PendingCall[PushReceipt]] = deque()
         self._settled: list[BatchOutcome] = []
+
         # For each partition, the sequence number of the first batch that this learner pushed.
         self._first_batches: dict[str, int] = {}
         self._failure: BaseException | None = None
@@ -175,7 +181,9 @@ class PipelinedLearner(CloseOnExit):
         """Start the push of the last computed batch, unless it has started."""
         if self._unsent is None:
             return
-        (flight, step), self._unsent = self._unsent, None
+        flight, step = self._unsent
+        self._unsent = None
+
         # Wait until each partition's first push is acknowledged before sending its second. A shard detects gaps between
         # pushes, but accepts any offset as a partition's start, so it would not notice that the first push was lost.
         firsts = [
@@ -183,6 +191,7 @@ class PipelinedLearner(CloseOnExit):
         ]
         first = max((number for number in firsts if number != flight.number), default=-1)
         self._wait_for_acknowledgments(first + 1)
+
         # Record the push before the call, because even a failed call may have reached some shards.
         self._in_flight.append((flight, step))
         ready = flight.ready

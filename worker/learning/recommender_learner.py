@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -53,7 +52,8 @@ if TYPE_CHECKING:
 # To train the ranker, an event is turned into a request for recommendations. That takes as long as updating the counts
 # for ten events, so only a sample is used. The sample has all of a model's first _ALL_EVENTS events, and after N events
 # the fraction _ALL_EVENTS / N. It has at least _LEAST_REQUESTS events of each batch.
-_ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
+_ALL_EVENTS = 8_000
+_LEAST_REQUESTS = 16
 # The smallest fraction of a batch's events that trains the ranker. On a news log, 1/64 lowered the hit rate by 1%.
 _LEAST_SHARE = 1 / 32
 # Each worker trains its own copy of the ranker on a batch, and pushes the change in weights. Shards sum concurrent
@@ -77,11 +77,13 @@ class PushPlanner:
             table: [field.slot for field in model.layout.fields if field.table == table]
             for table in model.layout.tables
         }
+
         self._scorer = None
         if model.scorer is not None and model.retrieval.clicks is not None:
             from trilith.worker.learning.feed_scorer import ScorerTraining
 
             self._scorer = ScorerTraining(model.scorer, model.retrieval.clicks, client, enrichers)
+
         self._client = client
         self._k = context.top_k
         self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
@@ -99,54 +101,62 @@ class PushPlanner:
         batch = prepared.batch
         if not (options.catalog_only or options.has_catalog) or batch.names is None:
             return ready
+
         users, _, items = self._user_guest_item_ids(batch)
-        others = np.setdiff1d(items, items[is_anonymous(users) & batch.is_kind(Kind.LISTING)])
-        find = partial(
-            untruncated_name_mask,
-            others,
-            lambda table, fids: self._client.pull({table: fids})[table],
-        )
-        is_listed = find()
+        is_listing = is_anonymous(users) & batch.is_kind(Kind.LISTING)
+        event_items = np.setdiff1d(items, items[is_listing])
+        is_listed = self._catalog_mask(event_items)
         # Before warning, wait for the other workers, whose earlier batches may add these items to the catalog.
         may_warn = not is_listed.all() and len(self._unlisted) < _MOST_UNLISTED
         if may_warn and self._client.wait_for_others():
-            is_listed = find()
+            is_listed = self._catalog_mask(event_items)
         if is_listed.all():
             return ready
+
         effect = (
             "is not recommended; correct the ID, or add the item"
             if options.catalog_only
             else "may now be recommended; if that is wrong, withdraw it, and set model.catalog_only"
         )
-        unlisted = batch.names.subset(others[~is_listed])
+        unlisted = batch.names.subset(event_items[~is_listed])
         notes = [*prepared.notes]
         for text in unlisted.texts[: _MOST_UNLISTED - len(self._unlisted)]:
             self._unlisted.add(text)
             name = text.decode(errors="replace")[:100]
             notes.append(f"item {name!r} has an event but is not in the catalog, and {effect}")
+
         if options.catalog_only:
             names = batch.names.subset(np.setdiff1d(batch.names.fids, unlisted.fids))
             batch = replace(batch, names=names)
         return ready._replace(prepared=replace(prepared, batch=batch, notes=tuple(notes)))
 
+    def _catalog_mask(self, items: U64) -> Bool:
+        """Return which items are in the catalog, which means that the shards have their names."""
+        return untruncated_name_mask(
+            items, lambda table, fids: self._client.pull({table: fids})[table]
+        )
+
     def plan(self, ready: Ready) -> Ready:
         """Read the state that a batch needs, and return the batch with its push."""
         prepared = ready.prepared
-        if prepared.updates is not None and (seen := prepared.seen) is not None:
+        if prepared.updates is not None and prepared.seen is not None:
             # Remove the catalog updates. The enrichment step has stored their attributes, and they are not events.
-            prepared = replace(prepared, seen=seen.without_kind(Kind.CATALOG_UPDATE))
-        if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
+            prepared = replace(prepared, seen=prepared.seen.without_kind(Kind.CATALOG_UPDATE))
+        may_count_views = prepared.seen is not None and self._retrieval.clicks is not None
+        if not prepared.batch.size and not may_count_views:
             return ready._replace(plan=PlannedPush(empty_step(prepared.batch), {}, sample=None))
+
         with self._stages.measure("compute"):
             planned = self._plan_step(prepared)
-        if (names := prepared.batch.names) is not None:
+
+        names = prepared.batch.names
+        if names is not None:
             # Shards store a name only for an ID with an embedding. Events create embeddings only for users and items,
             # so create the embeddings of attribute values here.
             users, _, items = self._user_guest_item_ids(prepared.batch)
             bits = np.uint64(IDENTITY_BITS)
-            values = names.fids[
-                ~np.isin(names.fids >> bits, np.append(users[:1], items[:1]) >> bits)
-            ]
+            user_and_item_slots = np.append(users[:1], items[:1]) >> bits
+            values = names.fids[~np.isin(names.fids >> bits, user_and_item_slots)]
             if len(values):
                 planned = planned._replace(
                     updates=concat_updates(planned.updates, self._renewals(values))
@@ -156,14 +166,16 @@ class PushPlanner:
     def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
         """Return the updates that create or renew the embeddings of some distinct IDs."""
         return {
-            table: StateUpdate.for_ttl_renewal(fids[at]) for table, at in self._split_by_table(fids)
+            table: StateUpdate.for_ttl_renewal(fids[mask])
+            for table, mask in self._split_by_table(fids)
         }
 
     def _split_by_table(self, fids: U64) -> Iterator[tuple[str, Bool]]:
         """Yield each embedding table to which some of `fids` belong, with a mask that selects these IDs."""
         slots = fids >> np.uint64(IDENTITY_BITS)
-        for table, held in self._slots.items():
-            if (mask := np.isin(slots, held)).any():
+        for table, table_slots in self._slots.items():
+            mask = np.isin(slots, table_slots)
+            if mask.any():
                 yield table, mask
 
     def _known_keys(self, prepared: PreparedBatch) -> Iterator[tuple[str, U64]]:
@@ -181,6 +193,7 @@ class PushPlanner:
         batch = prepared.batch
         seen = prepared.seen
         retrieval = self._retrieval
+
         reads = BatchReads(self._client, is_remote=self._is_remote)
         pulled = reads.prefetch(self._known_keys(prepared), dense="small")
         step = replace(
@@ -190,6 +203,8 @@ class PushPlanner:
         )
         if retrieval.clicks is None:
             return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled, reads=reads)
+
+        # A feed first trains its scorer and its click model on the impressions.
         users, items = self._owner_and_item_ids(batch)
         if self._scorer is not None:
             step = self._scorer.train(step, prepared)
@@ -197,8 +212,11 @@ class PushPlanner:
         if histogram:
             prepared = replace(prepared, batch=batch)
             step = replace(step, dense={**step.dense, **histogram}, metrics_unit=unit)
-        found = click_model_step(retrieval, prepared, users, items, pulled.dense, reads)
-        step = replace(step, probabilities=found[0], dense={**step.dense, **found[1]})
+        probabilities, click_updates = click_model_step(
+            retrieval, prepared, users, items, pulled.dense, reads
+        )
+        step = replace(step, probabilities=probabilities, dense={**step.dense, **click_updates})
+
         updates: dict[str, StateUpdate] = {}
         if seen is not None and seen.batch.size:
             step = replace(
@@ -211,9 +229,10 @@ class PushPlanner:
                 if guests is not None:
                     users, _, _ = event_owners(users, guests)
                 samples, updates, seen = label_step(
-                    retrieval, seen, users, items, found[0], pulled.dense, reads.pull
+                    retrieval, seen, users, items, probabilities, pulled.dense, reads.pull
                 )
                 step = replace(step, dense={**step.dense, **samples})
+
         if seen is None or not seen.batch.size:
             return PlannedPush(step, updates, sample=None)
         planned = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
@@ -222,7 +241,8 @@ class PushPlanner:
     def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
         """Return the user ID and the item ID of each record. The guest ID stands in for a user who is not logged in."""
         users, guests, items = self._user_guest_item_ids(batch)
-        return users if guests is None else np.where(is_anonymous(users), guests, users), items
+        owners = users if guests is None else np.where(is_anonymous(users), guests, users)
+        return owners, items
 
     def _user_guest_item_ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
         """Return each record's user ID, guest ID and item ID. The guest IDs are None unless model.guest is set."""
@@ -244,13 +264,16 @@ class PushPlanner:
         trained = self._retrieval.total_event_weight(reads.pull)
         least = max(_LEAST_REQUESTS, int(batch.size * _LEAST_SHARE))
         sampled = max(least, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
+
+        # The changes from hidden items and logins come before those from the events.
         state = self._retrieval.state
         pull: Pull = reads.pull
         others = (
             [hidden_item_changes(state, batch, users, guests, items, pull)] if state.hides else []
         )
         if guests is not None:
-            others.append(logins := login_changes(state, batch, users, guests, items, pull))
+            logins = login_changes(state, batch, users, guests, items, pull)
+            others.append(logins)
             users = logins.owners
             pull = logins.wrap_pull(pull)
         changes = compute_batch_changes(self._retrieval, batch, users, items, sampled, pull)
@@ -259,19 +282,24 @@ class PushPlanner:
             updates = other.prepend_to(updates)
         if seen is not None:
             updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull)
+
+        # Create or renew the embeddings of the users and items. Without a scorer, they only count events.
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {
                 table: RowGradients(
-                    fids[at], -counts[at, None].astype(np.float32), counts[at].astype(np.uint32)
+                    fids[mask],
+                    -counts[mask, None].astype(np.float32),
+                    counts[mask].astype(np.uint32),
                 )
-                for table, at in self._split_by_table(fids)
+                for table, mask in self._split_by_table(fids)
             }
             step = replace(step, rows=counted)
         else:
             updates |= self._renewals(fids)
         if not len(changes.rows):
             return PlannedPush(step, updates, sample=None)
+
         before = pulled.dense[RANKER]
         after = before.copy()
         reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
@@ -279,10 +307,13 @@ class PushPlanner:
             {**pulled.dense, RANKER: after}, batch, changes, items, reads.pull
         )
         if seen is not None and seen.learned is not None:
+            # The sample refers to rows of `seen`, but the metrics need rows of the training batch.
             rows = np.flatnonzero(seen.learned >= 0)
             rows = rows[np.argsort(seen.learned[rows])]
             sample = sample.subset(seen.learned[rows])
             sample = sample._replace(rows=rows[sample.rows])
+
+        # Push the ranker's change in weights in place of a gradient (see _ADDED_STEPS).
         weight = min(len(changes.rows) / (STEP_REQUESTS * _ADDED_STEPS), 1.0)
         origin = step.origin or Origin(pulled.versions, weight, 1)
         change = {**step.dense, RANKER: (before - after) / np.float32(origin.weight)}
@@ -298,53 +329,69 @@ class PushPlanner:
         wanted = changes.wanted
         contexts = context_fids(retrieval.state, batch)[changes.rows]
         requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
-        found = retrieval.retrieve(requests, self._k, pull)
-        listed = found.listed
+        candidates = retrieval.retrieve(requests, self._k, pull)
+        listed = candidates.listed
+
+        # A request's target is the index of its wanted item among all candidates, or -1 if it was not retrieved.
         targets = np.full(len(requests), -1)
         hits = np.flatnonzero(listed.items == wanted[listed.requests])
         targets[listed.requests[hits]] = hits
         weights = batch.labels[changes.rows]
-        own = changes.are_tests
-        scores = retrieval.ranker.train(dense[RANKER], found.x, listed.offsets, targets, weights)
-        if retrieval.clicks is not None and batch.impressions is not None:
-            scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
-            # Leave impressions out of the top-k metrics: the feed chose their items, which would inflate the hit rate.
-            own = own & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
-        top = self._model_top_k(found, scores)
-        popular = self._popular_top_k(found, targets)
-        rows = changes.rows[own]
-        return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
+        is_measured = changes.are_tests
 
-    def _popular_top_k(self, found: RetrievedCandidates, targets: I64) -> U64:
+        scores = retrieval.ranker.train(
+            dense[RANKER], candidates.x, listed.offsets, targets, weights
+        )
+        if retrieval.clicks is not None and batch.impressions is not None:
+            scores = retrieval.clicks.logits(
+                dense[CLICKS], retrieval.click_inputs(candidates, scores)
+            )
+            # Leave impressions out of the top-k metrics: the feed chose their items, which would inflate the hit rate.
+            is_measured = is_measured & ~batch.has_effect(Effect.IS_IMPRESSION)[changes.rows]
+
+        top = self._model_top_k(candidates, scores)
+        popular = self._popular_top_k(candidates, targets)
+        rows = changes.rows[is_measured]
+        return RetrievalSample(
+            rows, items[rows], top[is_measured], popular[is_measured], changes.weight, items
+        )
+
+    def _popular_top_k(self, candidates: RetrievedCandidates, targets: I64) -> U64:
         """Return each request's k most popular candidates, which are the baseline of the top-k metrics.
 
         Popularity is counted with several half-lives. This method uses the one with the most hits so far. A half-life
         scores a hit if its top k contains a request's target item. The method then adds this batch's hits.
         """
-        shares = found.popularity
-        offsets = found.listed.offsets
-        top = self._model_top_k(found, shares[self._popular_hits.argmax()])
-        if (is_found := targets >= 0).any():
-            wanted = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
-            ahead = np.cumsum(shares >= wanted, axis=1, dtype=np.int32)
-            ahead = np.diff(np.pad(ahead, ((0, 0), (1, 0)))[:, offsets], axis=1)
-            self._popular_hits += (ahead[:, is_found] <= self._k).sum(axis=1)
+        shares = candidates.popularity  # [half-life, candidate]
+        offsets = candidates.listed.offsets
+        top = self._model_top_k(candidates, shares[self._popular_hits.argmax()])
+
+        has_target = targets >= 0
+        if has_target.any():
+            # A target's rank is the number of its request's candidates that are at least as popular.
+            target_shares = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
+            running_counts = np.cumsum(shares >= target_shares, axis=1, dtype=np.int32)
+            ranks = np.diff(np.pad(running_counts, ((0, 0), (1, 0)))[:, offsets], axis=1)
+            self._popular_hits += (ranks[:, has_target] <= self._k).sum(axis=1)
         return top
 
-    def _model_top_k(self, found: RetrievedCandidates, scores: F32) -> U64:
+    def _model_top_k(self, candidates: RetrievedCandidates, scores: F32) -> U64:
         """Return the feature IDs of each request's k candidates with the highest scores, padded with 0."""
-        listed = found.listed
+        listed = candidates.listed
         k = self._k
         lengths = np.diff(listed.offsets)
+
+        # Each request gets a row of negated scores, so that the best come first and the padding last.
         padded = np.full((len(lengths), max(int(lengths.max()), k + 1)), np.inf, np.float32)
         padded[np.arange(padded.shape[1]) < lengths[:, None]] = -scores
         best = np.argpartition(padded, k, axis=1)[:, :k]
         indexes = np.arange(len(lengths))[:, None]
         best = best[indexes, np.argsort(padded[indexes, best], axis=1, kind="stable")]
-        is_there = np.isfinite(padded[indexes, best])
+
+        is_candidate = np.isfinite(padded[indexes, best])
         top = np.zeros(best.shape, np.uint64)
-        at = (listed.offsets[:-1, None] + best)[is_there]
-        top[is_there] = self._retrieval.state.item_fids(listed.items[at])
+        chosen = (listed.offsets[:-1, None] + best)[is_candidate]
+        top[is_candidate] = self._retrieval.state.item_fids(listed.items[chosen])
         return top
 
 
@@ -364,6 +411,7 @@ class RecommenderLearner(SynchronousLearner):
         result = replace(step.to_result(applied=True), retrieval=sample, gradients=None)
         if (impressions := ready.prepared.batch.impressions) is not None:
             result = replace(result, labels=impressions.clicks)
+
         push = step.to_push(self._generation, ready.prepared, state)
         push.examples -= int(ready.prepared.batch.is_kind(Kind.LISTING)[: push.examples].sum())
         # Even if the call fails, it may have reached some shards.

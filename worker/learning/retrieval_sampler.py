@@ -40,17 +40,25 @@ class _Budget(NamedTuple):
     per_round: float
 
 
-_ESTIMATED = _Budget(0.04, 400, 10_000, per_item=0.2, per_request=150, per_round=600)
+_ESTIMATED = _Budget(
+    share=0.04, allowance=400, first_examples=10_000, per_item=0.2, per_request=150, per_round=600
+)
 # A module's towers give their vectors directly, and its training takes longer than a built-in model's.
-_OF_TOWERS = _Budget(0.015, 50, 40_000, per_item=0.05, per_request=10, per_round=200)
+_OF_TOWERS = _Budget(
+    share=0.015, allowance=50, first_examples=40_000, per_item=0.05, per_request=10, per_round=200
+)
+# The cost of reranking one candidate, in the unit of _Budget.
 _PER_CANDIDATE = 0.2
-_LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
+# A round has as many requests as cost about as much as its fixed part, within this range.
+_LEAST_REQUESTS = 8
+_MOST_REQUESTS = 64
 # The maximum number of items to rank. Those with the most recent positive examples are kept.
 _MOST_ITEMS = 200_000
 # The half-lives of the popularity baseline's counts, measured in positive examples.
 _HALF_LIVES = np.array([300.0, 3e3, 3e4, 3e5])
 # Examples are buffered, and added to the item counts once this many examples or this many batches are waiting.
-_MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
+_MOST_WAITING = 1 << 18
+_MOST_BATCHES = 1 << 12
 # At each update of the counts, this many new positive examples are used to count the top-k hits of every half-life.
 _COMPARED = 256
 
@@ -59,7 +67,8 @@ class _Recommendations(NamedTuple):
     """The answers to m requests.
 
     top: Each request's top k feature IDs, uint64[m, k], padded with 0.
-    excluded: The items that each request must not return. items: The items that can be recommended.
+    excluded: The items that each request must not return.
+    items: The items that can be recommended.
     """
 
     top: U64
@@ -70,7 +79,8 @@ class _Recommendations(NamedTuple):
 class Recommends(Protocol):
     """Computes recommendations from the shards' current weights.
 
-    item: The name of the item feature. shortlist: The number of items that the model scores for a request.
+    item: The name of the item feature.
+    shortlist: The number of items that the model scores for a request.
     has_towers: Whether the model provides its own query and item vectors.
     reranks: Whether the latest requests needed the model's scores, because these differ from the vectors' products.
     """
@@ -127,28 +137,35 @@ class SeenItems:
         if len(among) < len(self._fids):
             counts = counts * np.isin(self._fids, among)
         best = self._fids[_top_k_indices(counts, self._k + max(map(len, excluded)))]
+
         top = np.zeros((len(excluded), self._k), np.uint64)
-        for row, had in zip(top, excluded, strict=True):
-            own = best[(best[:, None] != had).all(axis=1)][: self._k]
-            row[: len(own)] = own
+        for row, forbidden in zip(top, excluded, strict=True):
+            allowed = best[(best[:, None] != forbidden).all(axis=1)][: self._k]
+            row[: len(allowed)] = allowed
         return top
 
     def _flush_counts(self) -> None:
         if not self._waiting:
             return
         items, positive = (np.concatenate(parts) for parts in zip(*self._waiting, strict=True))
-        self._waiting, self._n_waiting, known = [], 0, len(self._fids)
+        self._waiting = []
+        self._n_waiting = 0
+
+        known = len(self._fids)
         is_item = ~is_anonymous(items)
         # The known items come first, so they keep their indices.
         fids, places = self._lookups.unique(np.append(self._fids, items[is_item]))
         events = places[known:][positive[is_item]]
+
+        # Score each half-life's old top k on the new events. Then add those events to its decayed counts.
         ages = np.arange(len(events))[::-1]
         counts = np.zeros((len(_HALF_LIVES), len(fids)))
-        for at, half_life in enumerate(_HALF_LIVES):
-            best = _top_k_indices(self._counts[at], self._k)
-            self._hits[at] += np.count_nonzero(events[:_COMPARED, None] == best)
-            counts[at] = np.bincount(events, np.exp2(-ages / half_life), len(fids))
-            counts[at, :known] += self._counts[at] * 2 ** (-len(events) / half_life)
+        for row, half_life in enumerate(_HALF_LIVES):
+            best = _top_k_indices(self._counts[row], self._k)
+            self._hits[row] += np.count_nonzero(events[:_COMPARED, None] == best)
+            counts[row] = np.bincount(events, np.exp2(-ages / half_life), len(fids))
+            counts[row, :known] += self._counts[row] * 2 ** (-len(events) / half_life)
+
         if len(fids) > self._max_items:
             # Among equal counts, the newest items stay.
             kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._max_items :])
@@ -195,24 +212,27 @@ class RetrievalSampler:
         """
         batch = prepared.batch
         size = prepared.batch.size - prepared.replayed
-        for fids in () if prepared.updates is None else prepared.updates.items.values():
-            self._items.add(fids, np.zeros(len(fids), np.bool_))
+        if prepared.updates is not None:
+            for fids in prepared.updates.items.values():
+                self._items.add(fids, np.zeros(len(fids), np.bool_))
         if not size or batch.labels is None:
             return None
+
         items = batch.columns[self._recommender.item].fids[:size]
         positive = batch.labels.reshape(batch.size, -1)[:size, 0] > 0
         if batch.weights is not None:
             positive &= batch.weights[:size] > 0
         self._examples += size
         self._events += int(np.count_nonzero(positive))
-        found = None
-        if (requests := self._requests_within_budget()) and positive.any():
+
+        sample = None
+        requests = self._requests_within_budget()
+        if requests:
             rows = np.flatnonzero(positive & ~is_anonymous(items))
-            found = (
-                self._run_sample_requests(prepared, client, rows, requests) if len(rows) else None
-            )
+            if len(rows):
+                sample = self._run_sample_requests(prepared, client, rows, requests)
         self._items.add(items, positive)
-        return found
+        return sample
 
     @property
     def _request_cost(self) -> float:
@@ -228,11 +248,11 @@ class RetrievalSampler:
     def _requests_within_budget(self) -> int:
         """Return the size of the next sample of examples, or 0 if the CPU budget does not cover a whole sample yet."""
         budget = self._budget
-        of_items = self._round_cost
-        requests = min(max(round(of_items / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
+        round_cost = self._round_cost
+        requests = min(max(round(round_cost / self._request_cost), _LEAST_REQUESTS), _MOST_REQUESTS)
         allowance = budget.allowance * math.sqrt(min(self._examples, budget.first_examples))
         left = budget.share * self._examples + allowance - self._spent
-        return requests if left >= of_items + requests * self._request_cost else 0
+        return requests if left >= round_cost + requests * self._request_cost else 0
 
     def _run_sample_requests(
         self, prepared: PreparedBatch, client: RoutingClient, rows: I64, requests: int
@@ -240,17 +260,26 @@ class RetrievalSampler:
         batch = prepared.batch
         items = self._items.fids()
         if len(rows) > requests:
+            # Take the middle row of each of `requests` equal parts.
             rows = rows[(2 * np.arange(requests) + 1) * len(rows) // (2 * requests)]
-        found = _Recommendations(
+        answers = _Recommendations(
             *self._recommender.recommend(client, batch, prepared.slates, rows, items, self._k)
         )
         self._spent += self._round_cost + self._request_cost * len(rows)
         weight = self._events / len(rows)
         self._events = 0
+
         wanted = batch.columns[self._recommender.item].fids[rows]
-        popular = self._items.most_popular(found.items, found.excluded)
+        popular = self._items.most_popular(answers.items, answers.excluded)
         # Leave out an event if its item is excluded for its user, because no model could recommend that item.
-        own = np.array([item not in had for item, had in zip(wanted, found.excluded, strict=True)])
+        is_kept = np.array(
+            [item not in excluded for item, excluded in zip(wanted, answers.excluded, strict=True)]
+        )
         return RetrievalSample(
-            rows[own], wanted[own], found.top[own], popular[own], weight, found.items
+            rows[is_kept],
+            wanted[is_kept],
+            answers.top[is_kept],
+            popular[is_kept],
+            weight,
+            answers.items,
         )

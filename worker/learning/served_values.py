@@ -1,12 +1,13 @@
 """Files that hold each shown example's prediction and stateful features, addressed by its source offset.
 
 A segment's file is an array of 32-bit words. It begins with one word per record: 0 if the record was not
-shown, _DROPPED, or the position of its first row. A row has the record's number, the predictions, the numeric
-inputs, and the position and count of the IDs of each stateful feature. Rows are only appended.
+shown, _DROPPED, or the position of its first row. A row has the record's number plus 1, the predictions, the numeric
+inputs, and the position and count of the IDs of each stateful feature. An ID takes two words. Rows are only appended.
 """
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 from dataclasses import replace
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.waiting_folder import WaitingFolder
 
 _DROPPED = 1
-_WORD = 4
+_WORD = 4  # bytes
 
 
 class ServedValues:
@@ -45,9 +46,13 @@ class ServedValues:
         self._folder = folder
         self._ids = [*dict.fromkeys(name for enricher in enrichers for name in enricher.id_columns)]
         self._numbers = layout.dense_width if enrichers else 0
+
+        # The positions of the fields in a row.
         self._served = slice(1, 1 + max(len(heads), 1))
         self._dense = slice(self._served.stop, self._served.stop + self._numbers)
         self._width = self._dense.stop + 2 * len(self._ids)
+        self._id_fields = dict(zip(self._ids, range(self._dense.stop, self._width, 2), strict=True))
+
         # Values that were saved with other features count as lost.
         self._layout = xxh3_64_hexdigest(repr((self._width, self._ids, layout.numbers)).encode())
         # So do those of other labels, because predictions are saved by position.
@@ -61,30 +66,37 @@ class ServedValues:
         for first in range(span.begin - span.begin % SEGMENT_RECORDS, span.end, SEGMENT_RECORDS):
             begin = max(span.begin, first)
             end = min(span.end, first + SEGMENT_RECORDS)
-            own = slice(*np.searchsorted(offsets, (begin, end)).tolist())
+            examples = slice(*np.searchsorted(offsets, (begin, end)).tolist())
             file = self._segment_path(span.partition, first // SEGMENT_RECORDS)
             if not file.parent.exists():
                 file.parent.mkdir(parents=True, exist_ok=True)
             self._folder.mark_segment_needed(span.partition, first // SEGMENT_RECORDS)
+
             with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
-                at = max(SEGMENT_RECORDS, -(-out.seek(0, os.SEEK_END) // _WORD))
-                words = self._encode_batch(batch.slice(own, ()), offsets[own] - first, at)
+                file_words = math.ceil(out.seek(0, os.SEEK_END) / _WORD)
+                position = max(SEGMENT_RECORDS, file_words)
+                words = self._encode_batch(
+                    batch.slice(examples, ()), offsets[examples] - first, position
+                )
+
                 index = np.full(end - begin, _DROPPED, np.uint32)
-                records, rows = np.unique(offsets[own], return_index=True)
-                index[records - begin] = at + rows * self._width
-                for position, values in ((at, words), (begin - first, index)):
-                    out.seek(position * _WORD)
-                    out.write(values.tobytes())
+                records, rows = np.unique(offsets[examples], return_index=True)
+                index[records - begin] = position + rows * self._width
+
+                out.seek(position * _WORD)
+                out.write(words.tobytes())
+                out.seek((begin - first) * _WORD)
+                out.write(index.tobytes())
 
     def find(self, partition: str, offsets: I64) -> tuple[Bool, Bool]:
         """Return masks of the records whose values are saved, and of those that were dropped when shown."""
         is_saved, is_dropped = np.zeros((2, len(offsets)), np.bool_)
-        for own, records, words in self._iter_segments(partition, offsets):
+        for in_segment, records, words in self._iter_segments(partition, offsets):
             starts = words[records].astype(np.int64)
             # After a power failure, the index may point to a row that was never written.
             is_within = (starts > _DROPPED) & (starts + self._width <= len(words))
-            is_saved[own] = is_within & (words[starts * is_within] == records + 1)
-            is_dropped[own] = starts == _DROPPED
+            is_saved[in_segment] = is_within & (words[starts * is_within] == records + 1)
+            is_dropped[in_segment] = starts == _DROPPED
         return is_saved, is_dropped
 
     def restore_into(
@@ -95,35 +107,42 @@ class ServedValues:
         served = batch.served.copy()
         dense = batch.dense.copy()
         columns = dict(batch.columns)
-        for own, records, words in self._iter_segments(partition, offsets):
-            starts = words[records] + items[own] * self._width
-            found = words[starts[:, None] + np.arange(self._width)]
-            served.reshape(batch.size, -1)[rows[own]] = found[:, self._served].view(np.float32)
-            dense[rows[own], : self._numbers] = found[:, self._dense].view(np.float32)
+
+        for in_segment, records, words in self._iter_segments(partition, offsets):
+            starts = words[records] + items[in_segment] * self._width
+            saved = words[starts[:, None] + np.arange(self._width)]
+            served.reshape(batch.size, -1)[rows[in_segment]] = saved[:, self._served].view(
+                np.float32
+            )
+            dense[rows[in_segment], : self._numbers] = saved[:, self._dense].view(np.float32)
+
+            # To replace IDs, append the saved ones to the column, and select them in place of the current ones.
             chosen = np.arange(batch.size)
-            chosen[rows[own]] = batch.size + np.arange(len(own))
-            for name, at in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
-                ids = _decode_ids(words, *found[:, at : at + 2].astype(np.int64).T)
+            chosen[rows[in_segment]] = batch.size + np.arange(len(in_segment))
+            for name, place in self._id_fields.items():
+                id_starts, id_counts = saved[:, place : place + 2].astype(np.int64).T
+                ids = _decode_ids(words, id_starts, id_counts)
                 ids = FidColumn(ids.fids) if columns[name].offsets is None else ids
                 columns[name] = FidColumn.concatenate([columns[name], ids]).take(chosen)
         return replace(batch, served=served, dense=dense, columns=columns)
 
-    def _encode_batch(self, batch: Batch, records: I64, at: int) -> U32:
-        """Return the rows of a batch followed by its IDs, to be written at the position `at`."""
+    def _encode_batch(self, batch: Batch, records: I64, position: int) -> U32:
+        """Return the rows of a batch followed by its IDs, to be written at `position`."""
         assert batch.served is not None  # noqa: S101  # the caller has predicted
         rows = np.empty((batch.size, self._width), np.uint32)
         rows[:, 0] = records + 1
         served = rows[:, self._served].view(np.float32)
         served[:] = batch.served.reshape(served.shape)
         rows[:, self._dense].view(np.float32)[:] = batch.dense[:, : self._numbers]
+
         parts = [rows.reshape(-1)]
-        at = at + rows.size
-        for name, place in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
+        position += rows.size
+        for name, place in self._id_fields.items():
             column = batch.columns[name]
-            rows[:, place] = at + 2 * (np.cumsum(column.lengths) - column.lengths)
+            rows[:, place] = position + 2 * (np.cumsum(column.lengths) - column.lengths)
             rows[:, place + 1] = column.lengths
             parts.append(np.ascontiguousarray(column.fids).view(np.uint32))
-            at += len(parts[-1])
+            position += len(parts[-1])
         return np.concatenate(parts)
 
     def _iter_segments(self, partition: str, offsets: I64) -> Iterator[tuple[I64, I64, U32]]:
@@ -135,12 +154,13 @@ class ServedValues:
             except FileNotFoundError:
                 continue
             with file:
-                if not (size := file.seek(0, os.SEEK_END) // _WORD):
+                size = file.seek(0, os.SEEK_END) // _WORD
+                if not size:
                     continue
                 # Mapped for one batch only, so that waiting examples take no memory.
                 data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-            own = np.flatnonzero((numbers == number) & (records < size))
-            yield own, records[own], np.frombuffer(data, np.uint32, size)
+            in_segment = np.flatnonzero((numbers == number) & (records < size))
+            yield in_segment, records[in_segment], np.frombuffer(data, np.uint32, size)
 
     def _segment_path(self, partition: str, segment: int) -> Path:
         path = self._folder.partition_folder(partition) / f"{segment}.{self._layout}"
@@ -149,6 +169,7 @@ class ServedValues:
 
 
 def _decode_ids(words: U32, starts: I64, counts: I64) -> FidColumn:
+    """Return a column whose example i has the counts[i] IDs that begin at the word starts[i]."""
     ends = np.cumsum(counts)
     places = np.repeat(starts - 2 * (ends - counts), 2 * counts) + np.arange(2 * counts.sum())
     return FidColumn(words[places].view(np.uint64), np.append(0, ends))

@@ -131,13 +131,26 @@ class TrainingStep:
         """Build the message that sends this step's updates to the shards. `generation` is the fencing token."""
         if self.dropped is not None and not state.survives_drop:
             state = NO_STATE
-        head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
+
         examples = prepared.batch.size - prepared.replayed if self.dropped is None else 0
         if self.spoilers is not None:  # an excluded example's whole record is quarantined
             places = prepared.records.places
-            examples -= int(np.isin(places, places[self.spoilers[self.spoilers < examples]]).sum())
+            spoiled_places = places[self.spoilers[self.spoilers < examples]]
+            examples -= int(np.isin(places, spoiled_places).sum())
+
+        event_ts_us = max(self.event_ts_us, state.event_ts_us)
         updates = {**self.names, **state.updates}
-        return Push(*head, self.rows, self.dense, self.origin, updates, examples)
+        return Push(
+            self.spans,
+            event_ts_us,
+            self.ingest_us,
+            generation,
+            self.rows,
+            self.dense,
+            self.origin,
+            updates,
+            examples,
+        )
 
     def check(self) -> None:
         """Raise NonFiniteGradientError if a shard would reject these gradients."""
@@ -234,6 +247,7 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
     batch = inputs.batch
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)
     order = np.argsort(-largest, kind="stable")
+
     too_few = 0
     enough = batch.size // 2
     if not enough or _try_step_without_rows(model, inputs, order[:enough]) is None:
@@ -244,6 +258,7 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
             too_few = middle
         else:
             enough = middle
+
     step = _try_step_without_rows(model, inputs, order[:enough])
     assert step is not None  # noqa: S101  # the search has already computed this step
     return step
@@ -272,10 +287,12 @@ def _step_excluding_rows(
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, items=inputs.items)
+
     logits = model.uncorrected_logits(inputs)
     if not np.isfinite(logits).all():
         return None
     predictions = loss.predictions(logits)
+
     if left_out is not None:
         weights = np.ones(batch.size, np.float32) if batch.weights is None else batch.weights.copy()
         weights[left_out] = 0.0
@@ -289,8 +306,9 @@ def _step_excluding_rows(
     if left_out is not None:
         errors[left_out] = 0.0
     gradients = model.backward(errors)
+
     corrected, updates = model.apply_stages(logits, inputs)
-    final, of_floors = model.apply_stages(corrected, inputs, floors=True)
+    final, floor_updates = model.apply_stages(corrected, inputs, floors=True)
     if scaler := model.spec.options.get(STEP_SCALES):
         updates |= scaler.updates(model, inputs, gradients)
     return replace(
@@ -302,7 +320,7 @@ def _step_excluding_rows(
             for table, lookup in inputs.lookups.items()
         },
         names=id_string_updates(batch),
-        dense={**gradients.dense, **updates, **of_floors, **histogram, **extremes},
+        dense={**gradients.dense, **updates, **floor_updates, **histogram, **extremes},
         spoilers=left_out,
         metrics_unit=metrics_unit,
     )
@@ -325,18 +343,24 @@ def predict_batch(
 
 def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
     """Return the state updates that store the original strings of the batch's IDs, with their latest times."""
-    if batch.names is None or not len(known := np.sort(batch.names.fids)):
+    if batch.names is None or not len(batch.names.fids):
         return {}
+
+    named = np.sort(batch.names.fids)
+    named_slots = {*(named >> np.uint64(IDENTITY_BITS)).tolist()}
     times_s = (np.maximum(batch.event_ts_us, 0) // 1_000_000).astype(np.uint32)
-    latest_s = np.zeros(len(known), np.uint32)
-    slots = {*(known >> np.uint64(IDENTITY_BITS)).tolist()}
+    latest_s = np.zeros(len(named), np.uint32)
     for column in batch.columns.values():
-        if column.offsets is None and batch.size and int(column.fids[0]) >> IDENTITY_BITS in slots:
-            at = np.searchsorted(known[:-1], column.fids)
-            np.maximum.at(latest_s, at, times_s * (known[at] == column.fids))
+        has_one_id_per_example = column.offsets is None and batch.size
+        if has_one_id_per_example and int(column.fids[0]) >> IDENTITY_BITS in named_slots:
+            # Searching all but the last ID keeps every result a valid index.
+            indexes = np.searchsorted(named[:-1], column.fids)
+            np.maximum.at(latest_s, indexes, times_s * (named[indexes] == column.fids))
+
+    # The time is the last word of a name's row.
     words = latest_s.view(np.float32)[:, None]
     return {
-        table: StateUpdate(fids, np.hstack([rows, words[np.searchsorted(known, fids)]]))
+        table: StateUpdate(fids, np.hstack([rows, words[np.searchsorted(named, fids)]]))
         for table, (fids, rows) in encode_names(*batch.names).items()
     }
 

@@ -50,15 +50,17 @@ class Turns(Pacing):
         self._stages = stages
         self._max_wait_s = settings.max_wait_s
         self._attempts = 0
-        # The latest wait for a turn, as (the number of batches that this worker had completed, the start time).
-        self._waiting = -1, 0.0
+        # When the latest wait for a turn began, and how many batches this worker had completed by then.
+        self._waiting_since_s = 0.0
+        self._waiting_at_batch = -1
 
     def run(self, client: RoutingClient, train: Train, interruption: IsInterrupted, /) -> bool:
         """Meet the other workers, and call `train`. Return whether all of them have reached the stream's end."""
         stream = self._stream
         meet = cast("AligningShard", client.shards[0]).meet
         arrival = self._next_arrival(token_of(stream.states))
-        self._waiting = -1, 0.0
+        self._waiting_at_batch = -1
+
         # This wait needs no timeout. If a worker never arrives, the coordinator replaces it and interrupts the others.
         while (rotation := meet(arrival, _MEETING_WAIT_S)) is None:
             self._stages.record_progress()
@@ -75,7 +77,8 @@ class Turns(Pacing):
             # a checkpoint, which needs all shards at the same offsets.
             if (not is_partly_applied and interruption()) or self._is_overdue():
                 raise error
-            if (current := meet(arrival, 0.0)) is None or current.is_over:
+            current = meet(arrival, 0.0)
+            if current is None or current.is_over:
                 raise error
 
         client = self._client = TurnTakingClient(
@@ -94,6 +97,7 @@ class Turns(Pacing):
             return False
         except RotationOverError:
             return False
+
         meet(self._next_arrival(None), 0.0)
         return True
 
@@ -119,9 +123,16 @@ class Turns(Pacing):
         start: A hash of the stream offsets at which the worker joins, or None to leave.
         """
         self._attempts += 1
-        own = self._stream.assignment
+        assignment = self._stream.assignment
         counted = dict(self._stream.ledger.positions)
-        return Arrival(own.generation, own.member, own.members, self._attempts, start, counted)
+        return Arrival(
+            assignment.generation,
+            assignment.member,
+            assignment.members,
+            self._attempts,
+            start,
+            counted,
+        )
 
     def _is_overdue(self) -> bool:
         """Return whether this worker has waited too long for its turn.
@@ -129,9 +140,10 @@ class Turns(Pacing):
         This happens if the workers split the stream into different batches, as they may if a file is growing.
         """
         now_s = self._stages.clock.monotonic_s()
-        if self._waiting[0] != self._stream.batches:
-            self._waiting = self._stream.batches, now_s
-        if now_s - self._waiting[1] <= self._max_wait_s:
+        if self._waiting_at_batch != self._stream.batches:
+            self._waiting_at_batch = self._stream.batches
+            self._waiting_since_s = now_s
+        if now_s - self._waiting_since_s <= self._max_wait_s:
             return False
         self._max_wait_s *= 2  # another worker may just be slow to seek in the stream
         return True

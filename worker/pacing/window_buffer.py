@@ -49,17 +49,19 @@ class WindowBuffer:
         return self._records_that_fit(self._largest_batch_size()) < len(self._ticks)
 
     def add(self, piece: MicroBatch) -> None:
-        held = self._held = (
-            piece if self._held is None else concat_micro_batches([self._held, piece])
-        )
+        held = piece if self._held is None else concat_micro_batches([self._held, piece])
+        self._held = held
+
         rows = held.places - held.begin
         count = held.end - held.begin
         ticks = np.full(count, self._latest_tick)
-        own = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
-        ticks[rows] = np.maximum(own + self._first_tick, self._latest_tick)
+        row_ticks = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
+        ticks[rows] = np.maximum(row_ticks + self._first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
         if len(rows):
+            # Rejected or skipped records have no time. Those at the start get the tick of the first row.
             ticks[: rows[0]] = ticks[rows[0]]
+
         self._examples_before = cumulative_examples(held, self._rules.sizes)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
@@ -91,9 +93,11 @@ class WindowBuffer:
         count = int(self._slate_begins[min(count, full)] - self._slate_begins[0])
         # If even the first slate exceeds a limit, take that whole slate, because slates are never split.
         count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
+
         piece, self._held = self._held.split_at(self._held.begin + count)
         self._latest_tick = int(self._ticks[count - 1])
-        self._ticks, self._examples_before = self._ticks[count:], self._examples_before[count:]
+        self._ticks = self._ticks[count:]
+        self._examples_before = self._examples_before[count:]
         self._slate_begins = self._slate_begins[count:]
         return piece
 

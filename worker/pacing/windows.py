@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 _DEFAULT_MAX_DRIFT_S = 60.0
 # How long the reader thread and the training thread wait in one call. The training thread waits less, because it must
 # also respond to checkpoint requests.
-_READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
+_READER_WAIT_S = 0.25
+_TRAINER_WAIT_S = 0.05
 # A training worker reports to shard 0 at least this often, so that the others keep waiting for it. This must not exceed
 # the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
@@ -62,6 +63,7 @@ def start_windows(
     partitions = assignment.partitions
     if not isinstance(shard, AligningShard):
         return Pacing(len(partitions) / assignment.partitions_in_job)
+
     # State must be read in event-time order, so workers may drift apart only if the job has no state.
     is_strict = parts.enrichers or parts.plans_pushes or settings.waiting is not None
     drift_s = _DEFAULT_MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
@@ -103,9 +105,11 @@ class Windows(Pacing):
         self._membership: Membership | None = membership
         self._clock = clock
         self._is_over = is_over
+
         self._window: Window | None = None
         self._reported_s = 0.0
         self._is_idle = self._is_live = self._is_at_barrier = False
+
         self._trained = threading.Condition()
         # `_handed_over` counts the records passed to the training thread, and `_before_window` is its value when the
         # current window began. `_counts` has the number of those records that have reached each RecordStage.
@@ -135,18 +139,24 @@ class Windows(Pacing):
             for piece in pieces:
                 if piece is not None:
                     buffer.add(piece)
-                if not (yield from self._release_batches(buffer, flush=piece is None)):
+                is_running = yield from self._release_batches(buffer, flush=piece is None)
+                if not is_running:
                     return
+
                 if piece is None:  # a live stream is idle, so the other workers may proceed
                     self._is_live = True
-                    if not self._is_idle and (not self.is_strict or self._drain()):
-                        self.report_finished()
+                    if not self._is_idle:
+                        may_report = self._drain() if self.is_strict else True
+                        if may_report:
+                            self.report_finished()
         except SourceError:
             yield from self._release_batches(buffer, flush=True)
             raise
         finally:
             close_stream(pieces)
-        if (yield from self._release_batches(buffer, flush=True)):
+
+        is_running = yield from self._release_batches(buffer, flush=True)
+        if is_running:
             self._drain()
 
     def _release_batches(
@@ -170,23 +180,31 @@ class Windows(Pacing):
         """Wait for permission to read the next record. Return its time window, or None when stopping."""
         window = self._window
         if window is not None and ticks[0] <= window.end and self._has_reported_recently():
-            is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
-            if is_plain and window.batch_size is None:
+            is_left_behind = self.is_strict and window.is_behind
+            is_reusable = (
+                not window.has_barrier and not is_left_behind and window.batch_size is None
+            )
+            if is_reusable:
                 return window
+
         if not self.is_strict:  # read ahead, without waiting for training on the current window
-            has_ended = self._drain(self._before_window)
+            has_caught_up = self._drain(self._before_window)
         elif window is None or window.has_barrier or window.batch_size is not None:
-            has_ended = self._drain()
+            has_caught_up = self._drain()
         else:  # a started batch has already read its state, so the next window's events cannot leak into it
-            has_ended = self._wait_for("started", self._handed_over)
-        if not has_ended:
+            has_caught_up = self._wait_for("started", self._handed_over)
+        if not has_caught_up:
             return None
+
         self._before_window = self._handed_over
         report = Report(self._reader, "waiting", tuple(ticks), fits_until, self._is_live)
         while (granted := self._report_progress(report, _READER_WAIT_S)) is None:
             if self._is_over():
                 return None
-        self._window, self._is_idle, self._is_at_barrier = granted, False, granted.has_barrier
+
+        self._window = granted
+        self._is_idle = False
+        self._is_at_barrier = granted.has_barrier
         return granted
 
     def _drain(self, records: int | None = None) -> bool:
@@ -224,15 +242,14 @@ class Windows(Pacing):
 
         Raises LeftBehindError if the statistics read for the batch may include later events.
         """
-        if (
-            self._window is None
-            or self._is_idle
-            or (self._has_reported_recently() and not self._is_at_barrier)
-        ):
+        if self._window is None or self._is_idle:
             return True
+        if self._has_reported_recently() and not self._is_at_barrier:
+            return True
+
         response = self._report_progress(Report(self._reader, "read"), _TRAINER_WAIT_S)
         if response is None:
-            self._is_over()
+            self._is_over()  # records that the worker is waiting, and not stalled
             return False
         if response.is_behind and self.is_strict and not self.is_behind:
             raise LeftBehindError

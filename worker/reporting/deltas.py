@@ -9,7 +9,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-# A delta is a plain tuple, which pickles fast. Its first item is one of the kinds below.
+# A delta is a plain tuple, which pickles fast. It has one of these forms:
+#
+# - (_VALUE, the new value).
+# - (_BYTES or _ARRAY, the new length in bytes, the compressed XOR of the old and new bytes).
+# - (_FIELDS, _KEYS or _ITEMS, the replaced parts, the deltas of other changed parts, keys) for a dataclass, dict or list.
+#   `keys` lists a dict's new keys if some were removed or reordered, and is None otherwise.
 Delta = tuple[Any, ...]
 _VALUE, _FIELDS, _KEYS, _ITEMS, _BYTES, _ARRAY = range(6)
 
@@ -30,6 +35,7 @@ def compute_delta(old: Any, new: Any) -> Delta | None:
         return _VALUE, new
     if old is new or (kind in _COMPARED and old == new):
         return None
+
     if kind is dict:
         return _dict_delta(old, new)
     if kind is list and len(old) == len(new):
@@ -49,22 +55,29 @@ def apply_delta(old: Any, delta: Delta | None) -> Any:
     """Apply a delta to `old` and return the new value, which shares its unchanged parts with `old`."""
     if delta is None:
         return old
+
     kind = delta[0]
     if kind == _VALUE:
         return delta[1]
     if kind == _BYTES:
         return _decompress_xor(old, *delta[1:])
     if kind == _ARRAY:
-        return np.frombuffer(_decompress_xor(old.tobytes(), *delta[1:]), old.dtype).reshape(
-            old.shape
-        )
+        data = _decompress_xor(old.tobytes(), *delta[1:])
+        return np.frombuffer(data, old.dtype).reshape(old.shape)
+
+    before: dict[Any, Any]
+    if kind == _FIELDS:
+        before = _field_values(old)
+    elif kind == _ITEMS:
+        before = dict(enumerate(old))
+    else:
+        before = old
+
     _, values, deltas, keys = delta
-    before = (
-        _field_values(old) if kind == _FIELDS else old if kind == _KEYS else dict(enumerate(old))
-    )
     parts = {**before, **values}
     for key, part in deltas.items():
         parts[key] = apply_delta(before[key], part)
+
     if kind == _FIELDS:
         return type(old)(**parts)
     if kind == _ITEMS:
@@ -75,7 +88,8 @@ def apply_delta(old: Any, delta: Delta | None) -> Any:
 def _dict_delta(old: dict[Any, Any], new: dict[Any, Any]) -> Delta | None:
     # The order of keys is kept, because the bytes of a checkpoint depend on it.
     keys = list(new)
-    return _delta_by_key(_KEYS, old, new, None if keys[: len(old)] == list(old) else keys)
+    are_keys_only_appended = keys[: len(old)] == list(old)
+    return _delta_by_key(_KEYS, old, new, None if are_keys_only_appended else keys)
 
 
 def _delta_by_key(
@@ -89,7 +103,9 @@ def _delta_by_key(
             values[key] = part
         elif delta is not None:
             deltas[key] = delta
-    return (kind, values, deltas, keys) if values or deltas or keys is not None else None
+
+    has_changed = values or deltas or keys is not None
+    return (kind, values, deltas, keys) if has_changed else None
 
 
 def _field_values(value: Any) -> dict[str, Any]:

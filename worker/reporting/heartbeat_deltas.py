@@ -69,6 +69,7 @@ class DeltaSender:
         # A slow coordinator probably received the unanswered heartbeat. Resending it would add load.
         bases = [*self._unanswered, self._last, _NO_BASE]
         self._unanswered = [_Exchange(exchange, heartbeat)]
+
         for base in bases:
             delta = compute_delta(base.heartbeat, heartbeat)
             has_response = base.desired is not None
@@ -99,11 +100,13 @@ class DeltaReceiver:
         base = next((entry for entry in known if entry.id == request.base), None)
         if base is None:
             return DesiredDelta(is_accepted=False)
+
         heartbeat = apply_delta(base.heartbeat, request.delta)
         try:
             desired = self._respond(heartbeat)
         except JobBusyError as error:
             return DesiredDelta(is_accepted=False, busy=str(error))
+
         self._known[request.worker] = _Exchange(request.exchange, heartbeat, desired), base
         known_desired = base.desired if request.has_response else None
         return DesiredDelta(is_accepted=True, delta=compute_delta(known_desired, desired))

@@ -48,10 +48,11 @@ class RecentRate:
     @property
     def per_second(self) -> float | None:
         """The count per second, or None until add() has been called with two different times."""
-        if len(self._added) < 2 or self._added[-1][0] == self._added[0][0]:
+        if not self._added:
             return None
-        elapsed_s = self._added[-1][0] - self._added[0][0]
-        return (self._count - self._added[0][1]) / elapsed_s
+        first_s, first_count = self._added[0]
+        last_s, _ = self._added[-1]
+        return None if last_s == first_s else (self._count - first_count) / (last_s - first_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,7 @@ class HeartbeatThread:
         self._unread = unread
         self._on_routing = on_routing
         self._on_change = on_change
+
         self._changed = threading.Condition()
         # The status that the training thread last set.
         self._state = self._idle_heartbeat
@@ -129,7 +131,7 @@ class HeartbeatThread:
         return self._desired
 
     def wait_for_desired_state(self, seen: int, timeout_s: float) -> bool:
-        """Wait until the coordinator's instructions have changed over `seen` times. False on timeout."""
+        """Wait until `received` exceeds `seen`, which means that new instructions have arrived. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self.received > seen or self._failure is not None, timeout_s
@@ -164,6 +166,7 @@ class HeartbeatThread:
         with self._changed:
             if seen != self.received:
                 return
+
             before = self._state
             desired = self._desired
             self._state = replace(
@@ -243,12 +246,15 @@ class HeartbeatThread:
                     self._started_count += 1
                     self._quiet_beats += 1
                     state = self._state
+
                 # A new assignment restarts the example count.
-                is_other = state.generation != generation
-                learned = 0 if is_other else state.examples - counted
-                counted, generation = state.examples, state.generation
+                is_reassigned = state.generation != generation
+                learned = 0 if is_reassigned else state.examples - counted
+                counted = state.examples
+                generation = state.generation
                 rate.add(max(0, learned), self._clock.monotonic_s())
                 reached = self._send_heartbeat(state, rate.per_second or 0.0)
+
                 with self._changed:
                     # The coordinator does not nudge the workers of a large job, which have longer intervals.
                     rests = reached and self._quiet_beats >= REST_BEATS and self._beat_s <= BEAT_S
@@ -270,6 +276,7 @@ class HeartbeatThread:
             desired = self._coordination.worker_heartbeat(heartbeat)
         except JobBusyError:
             return False
+
         with self._changed:
             self._delivered_count = number
             known = self._desired
@@ -283,12 +290,13 @@ class HeartbeatThread:
                 self.received += 1
                 self._on_change()
                 # A checkpoint's state request does not change the phase of a finished or paused worker.
-                is_moved = known is None or desired != replace(
+                needs_action = known is None or desired != replace(
                     known, state_request=desired.state_request, wait=desired.wait
                 )
-                if is_moved and self._state.phase in ("finished", "held"):
+                if needs_action and self._state.phase in ("finished", "held"):
                     self._state = replace(self._state, phase="waiting", barrier=None)
             self._changed.notify_all()
+
         if not outdated:
             self._on_routing(desired.routing_table)
         return True
