@@ -38,14 +38,16 @@ _BY_SPREAD = 8.0
 _BY_LARGEST = 1.25
 _LEAST_NOISE = 1e-9
 # The minimum numbers of examples and visitors for a decision.
-_LEAST_SAMPLE, _LEAST_VISITORS = 200.0, 30.0
+_LEAST_SAMPLE = 200.0
+_LEAST_VISITORS = 30.0
 # An open window is checked once it has this fraction of the usual examples.
 _LEAST_SHARE = 0.1
 # The baseline needs at least this many windows.
 _LEAST_WINDOWS = 12
 # After a backfill, the minimum changes start this many times as large, and shrink to their usual size while the
 # baseline learns the level and the noise of the live stream from its first windows.
-_AFTER_BACKFILL, _SETTLING_WINDOWS = 3.0, 24
+_AFTER_BACKFILL = 3.0
+_SETTLING_WINDOWS = 24
 # A share of one half, on the arcsine scale of the metrics.
 _HALF = np.pi / 2
 RATE = "examples"
@@ -89,6 +91,7 @@ class Guard:
         self.has_bad_data = True
         self.accepted = frozenset[str]()
         self.served_from = 0
+
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
         fit_step_s = max(self.settings.warm_up_s / _LEAST_WINDOWS, self.settings.window_s)
@@ -96,6 +99,7 @@ class Guard:
         self._rates = RateGuard()
         self._window_us = round(self.settings.window_s * 1e6)
         self._empty_observation = Observation.empty(columns)
+
         # Small windows accumulate here until they can be evaluated together.
         self._waiting = self._empty_observation
         self._windows = 0
@@ -122,63 +126,71 @@ class Guard:
         `passed` is the fraction of the window's time that is complete.
         """
         if self.is_ready(number):
-            found: tuple[Alarm, ...] = ()
+            anomalies: tuple[Alarm, ...] = ()
             usual = self._usual_rate(number)
             self._rates.clump = self._examples_per_visitor(number)
             together = self._waiting.merged_with(seen)
             if self._has_enough_data(together) and seen.record_count >= _LEAST_SHARE * usual.fewest:
-                found = self._evaluate_window(number, together).alarms
+                anomalies = self._evaluate_window(number, together).alarms
             if self._rates.check_window(number + passed, seen.example_count, usual):
-                found += (Alarm(RATE, seen.example_count, usual.middle),)
-            self._raise_alarms(number, self._without_accepted(found))
+                anomalies += (Alarm(RATE, seen.example_count, usual.middle),)
+            self._raise_alarms(number, self._without_accepted(anomalies))
         return self.alarms
 
     def close_window(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
         """Check a finished time window, add it to the baseline if it is normal, and return the active alarms."""
         if self._first_window < 0:
             self._first_window = number
+
         begin_us = number * self._window_us
-        history = self._baseline
+        baseline = self._baseline
         usual = self._usual_rate(number)
         self._rates.clump = self._examples_per_visitor(number)
-        is_out, rate = self._rates.close_window(number, seen.example_count, usual)
-        found: tuple[Alarm, ...] = ()
-        if is_out:
-            found = (Alarm(RATE, seen.example_count, usual.middle),)
+        is_rate_abnormal, rate_deviations = self._rates.close_window(
+            number, seen.example_count, usual
+        )
+        anomalies: tuple[Alarm, ...] = ()
+        if is_rate_abnormal:
+            anomalies = (Alarm(RATE, seen.example_count, usual.middle),)
+
         together = self._waiting.merged_with(seen)
-        judged = (
+        evaluation = (
             self._evaluate_window(number, together) if self._has_enough_data(together) else None
         )
-        self._waiting = together if judged is None else self._empty_observation
-        if judged is not None:
-            found += judged.alarms
-        alarms = self._without_accepted(found)
+        self._waiting = together if evaluation is None else self._empty_observation
+        if evaluation is not None:
+            anomalies += evaluation.alarms
+
+        alarms = self._without_accepted(anomalies)
         if self.is_ready(number) and alarms:
             self._waiting = self._empty_observation
             self._raise_alarms(number, alarms)
             return self.alarms
-        if self.alarms and (judged is None or number <= self._last_alarm_window):
+        if self.alarms and (evaluation is None or number <= self._last_alarm_window):
             return self.alarms
+
+        # The window is normal, so the baseline learns it.
         self.alarms = ()
         settled = self._settled_windows(number)
         if not settled:
-            if judged is None:
+            if evaluation is None:
                 return ()  # the live traffic has not begun, apart from a few trial requests
-            history.forget_recent()
+            baseline.forget_recent()
             self._rates.forget_recent()
+
         self._windows += 1
-        history.record_window_volume(begin_us, seen.example_count)
+        baseline.record_window_volume(begin_us, seen.example_count)
         window_s = self.settings.window_s
-        self._rates.largest.add_window(rate, window_s)
-        if judged is not None:
-            if not found:
-                unmeasured = compress(self._metric_set.names, np.isnan(judged.metrics.values))
+        self._rates.largest.add_window(rate_deviations, window_s)
+        if evaluation is not None:
+            if not anomalies:
+                unmeasured = compress(self._metric_set.names, np.isnan(evaluation.metrics.values))
                 self.accepted = self.accepted.intersection(unmeasured)
             # An accepted anomaly must not widen the range of good windows.
-            is_good = settled and len(alarms) == len(found)
-            away = judged.away if is_good else np.zeros_like(judged.away)
+            is_good = settled and len(alarms) == len(anomalies)
+            deviations = evaluation.away if is_good else np.zeros_like(evaluation.away)
             passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
-            history.add_window(begin_us, passed_s, together, judged.metrics, away)
+            baseline.add_window(begin_us, passed_s, together, evaluation.metrics, deviations)
             self._last_learned_window = number
             self._live_windows += number >= self._live_from
         return ()
@@ -216,21 +228,21 @@ class Guard:
             return UsualRate(usual.fewest if settled else 0.0, usual.middle, np.inf)
         return usual
 
-    def _raise_alarms(self, number: int, found: tuple[Alarm, ...]) -> None:
-        if found:
+    def _raise_alarms(self, number: int, anomalies: tuple[Alarm, ...]) -> None:
+        if anomalies:
             is_harmless = all(
                 alarm.figure in OF_SERVED or (alarm.figure == RATE and alarm.value < alarm.usual)
-                for alarm in found
+                for alarm in anomalies
             )
             self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
-            self.alarms = found
+            self.alarms = anomalies
             self._last_alarm_window = number
             self._rates.largest.drop_latest()
             self._baseline.largest.drop_latest()
 
     def _has_enough_data(self, seen: Observation) -> bool:
         """Return whether there is enough data for a decision. Rejected records count too."""
-        rejected = float(seen.sums[1])
+        rejected = seen.rejected_count
         visitors = max(
             self._effective_sample_size(seen), rejected / self._baseline.examples_per_visitor
         )
@@ -242,52 +254,67 @@ class Guard:
         return seen.sampled_count / (1 + (self._baseline.examples_per_visitor - 1) * share)
 
     def _evaluate_window(self, number: int, seen: Observation) -> _WindowEvaluation:
-        history = self._baseline
+        """Compare each metric with the nearest of its baselines. The rules are stated above _BY_CHANCE."""
+        baseline = self._baseline
         metrics = self._metric_set
         begin_us = number * self._window_us
         settled = self._settled_windows(number)
-        now = metrics.compute(seen, history.value_distributions_at(begin_us))
-        usual = history.metrics.expected_at(begin_us)
-        normal = metrics.to_test_scale(metrics.nearest_normal(now.values, usual))
-        change = (metrics.to_test_scale(now.values) - normal) / history.units
+
+        # `usual` and `change` are [baseline, metric]. A change in a harmless direction counts as 0.
+        current = metrics.compute(seen, baseline.value_distributions_at(begin_us))
+        usual = baseline.metrics.expected_at(begin_us)
+        normal = metrics.to_test_scale(metrics.nearest_normal(current.values, usual))
+        change = (metrics.to_test_scale(current.values) - normal) / baseline.units
         change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
         change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
+
         # Compare with the nearest baseline.
         magnitudes = np.where(np.isnan(change), np.inf, np.abs(change))
         nearest = np.take_along_axis(usual, magnitudes.argmin(axis=0)[None], axis=0)[0]
-        away = magnitudes.min(axis=0)
-        away[np.isinf(away)] = 0.0
+        deviations = magnitudes.min(axis=0)
+        deviations[np.isinf(deviations)] = 0.0
+
         # With few visitors, one of them may have sent most examples.
         visitors = max(self._effective_sample_size(seen), 1.0)
         leeway = self._leeway(number)
-        # Only the step from the history can change the signs of damage, and it does not swap the labels.
+        # A sign of damage gets leeway only in the first window after a backfill. A positive rate that crosses one half
+        # gets none, because it suggests swapped labels.
         is_strict = metrics.shows_damage & (settled > 0)
-        is_strict[LABEL] |= (now.values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
+        is_strict[LABEL] |= (current.values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
         least = metrics.least * np.where(is_strict, 1.0, leeway)
         least += leeway * metrics.overdispersion / np.sqrt(visitors)
-        limit = np.maximum(least, _BY_SPREAD * history.spread)
-        limit = np.maximum(limit, _BY_LARGEST * history.largest.values)
+        limit = np.maximum(least, _BY_SPREAD * baseline.spread)
+        limit = np.maximum(limit, _BY_LARGEST * baseline.largest.values)
+
         # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
         # worst.
-        alike = max(seen.sampled_count, 1.0) / visitors
-        noise = now.noise * np.sqrt(
-            np.where(metrics.rises, np.minimum(history.scatter, alike), alike)
+        design_effect = max(seen.sampled_count, 1.0) / visitors
+        noise = current.noise * np.sqrt(
+            np.where(metrics.rises, np.minimum(baseline.scatter, design_effect), design_effect)
         )
-        distance = np.abs(now.values - metrics.nearest_normal(now.values, nearest))
-        by_chance = distance / np.maximum(noise, _LEAST_NOISE)
-        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.metrics_to_check_mask(usual[0])
+        distance = np.abs(current.values - metrics.nearest_normal(current.values, nearest))
+        standard_errors = distance / np.maximum(noise, _LEAST_NOISE)
+
+        is_anomalous = (
+            (deviations > limit)
+            & (standard_errors > _BY_CHANCE)
+            & metrics.metrics_to_check_mask(usual[0])
+        )
         if not settled:
-            out &= metrics.shows_damage  # a history may differ from live traffic in every other way
+            is_anomalous &= (
+                metrics.shows_damage
+            )  # a history may differ from live traffic in every other way
         # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
         # small windows have not been added to their age yet.
         warm_up_s = self.settings.warm_up_s - self.settings.window_s
-        out &= history.ages_s >= min(warm_up_s, float(history.ages_s.max()))
+        is_anomalous &= baseline.ages_s >= min(warm_up_s, float(baseline.ages_s.max()))
+
         alarms = tuple(
-            Alarm(metrics.names[at], float(now.values[at]), float(nearest[at]))
-            for at in np.flatnonzero(out)
+            Alarm(metrics.names[index], float(current.values[index]), float(nearest[index]))
+            for index in np.flatnonzero(is_anomalous)
         )
-        beyond = np.nan_to_num(np.maximum(away - 2 * noise / history.units, 0.0))
-        return _WindowEvaluation(alarms, now, beyond)
+        beyond_noise = np.nan_to_num(np.maximum(deviations - 2 * noise / baseline.units, 0.0))
+        return _WindowEvaluation(alarms, current, beyond_noise)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -310,13 +337,16 @@ class Guard:
                     "the anomaly guard's saved baseline uses a different window length"
                 )
             rates = unpack_floats(state["rates"], self._rates.largest.values)
-            windows, first = int(state["windows"]), int(state["first"])
-            learned, live = int(state["learned"]), int(state.get("live", _SETTLING_WINDOWS))
+            windows = int(state["windows"])
+            first = int(state["first"])
+            learned = int(state["learned"])
+            live = int(state.get("live", _SETTLING_WINDOWS))
             accepted = frozenset(state.get("accepted", ()))
             served_from = int(state.get("served_from", 0))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
+
         self._rates.largest.values = rates
         self._windows = windows
         self._first_window = first
@@ -331,7 +361,7 @@ class Guard:
 class _WindowEvaluation:
     alarms: tuple[Alarm, ...]
     metrics: WindowMetrics
-    away: F64
+    away: F64  # each metric's deviation from its baseline, less two standard errors
 
 
 def encode_guard(guard: Guard) -> bytes:

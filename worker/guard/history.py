@@ -29,7 +29,13 @@ if TYPE_CHECKING:
     from trilith.worker.guard.window_metrics import MetricSet, WindowMetrics
 
 # Per-window update rates of the long-term, recent and hourly value distributions.
-_LONG_WEIGHT, _RECENT_WEIGHT, _HOUR_WEIGHT = 0.01, 0.25, 0.1
+_LONG_WEIGHT = 0.01
+_RECENT_WEIGHT = 0.25
+_HOUR_WEIGHT = 0.1
+# The rows of those distributions in GuardBaseline.shares.
+_LONG, _RECENT, _FIRST_HOUR = range(3)
+# The ratio of a normal distribution's standard deviation to its median absolute deviation.
+_STD_PER_MAD = 1.4826
 # The smallest unit for changes of a numeric column's mean.
 _LEAST_UNIT = 1e-3
 _LEAST_NOISE = 1e-12
@@ -40,10 +46,12 @@ _ARRAYS = ("shares", "seen", *_OF_METRICS)
 class GuardBaseline:
     """The anomaly guard's baseline, learned from normal time windows. Arrays have one value per metric.
 
-    `metrics` and `examples` hold the usual metric values and example counts by time of day. `ages_s` is how
-    long a metric has been tracked, and `spread` its robust standard deviation in recent windows. `units`
-    scales changes; for a mean, it is the typical deviation within a window. `scatter` is the ratio of the
-    variance between windows to the sampling variance, and `noise` is the latest standard error.
+    metrics, examples: The usual metric values and example counts, by time of day.
+    ages_s: How long each metric has been tracked.
+    spread: Its robust standard deviation in recent windows.
+    units: The scale of its changes. For a mean, this is the typical deviation within a window.
+    scatter: The ratio of its variance between windows to its sampling variance.
+    noise: Its latest standard error.
     """
 
     def __init__(self, metrics: MetricSet, fit_step_s: float) -> None:
@@ -60,13 +68,14 @@ class GuardBaseline:
         self._overdispersion = Overdispersion()
         self.scatter: F64 = np.ones(len(metrics.names))
         self.noise: F64 = np.full(len(metrics.names), np.nan)
+
         # The long-term, recent and 24 hourly distributions, and the window count of each.
-        self.shares: F64 = np.zeros((2 + HOURS, columns, BUCKETS, 2))
-        self.seen: F64 = np.zeros(2 + HOURS)
+        self.shares: F64 = np.zeros((_FIRST_HOUR + HOURS, columns, BUCKETS, 2))
+        self.seen: F64 = np.zeros(_FIRST_HOUR + HOURS)
 
     def value_distributions_at(self, at_us: int) -> F64:
         """Return the columns' usual value distributions: long-term, recent, and for hours near `at_us`."""
-        rows = [0, 1, *(2 + hour for hour in adjacent_hours(at_us))]
+        rows = [_LONG, _RECENT, *(_FIRST_HOUR + hour for hour in adjacent_hours(at_us))]
         return self.shares[[row for row in rows if self.seen[row]]]
 
     @property
@@ -83,14 +92,14 @@ class GuardBaseline:
         self.metrics.forget_recent()
         self.examples.forget_recent()
         self._overdispersion = Overdispersion()
-        self.seen[:2] = 0
+        self.seen[[_LONG, _RECENT]] = 0
         # Counts drift while the earlier records leave their windows, so they warm up again.
         self.ages_s[self._metric_set.of_counts] = 0.0
 
     def _robust_deviation(self) -> F64:
         recent = self._metric_set.to_test_scale(self.metrics.recent)
-        found: F64 = 1.4826 * nan_median(np.abs(recent - nan_median(recent)))
-        return np.nan_to_num(found) / self.units
+        deviation: F64 = _STD_PER_MAD * nan_median(np.abs(recent - nan_median(recent)))
+        return np.nan_to_num(deviation) / self.units
 
     def add_window(
         self, begin_us: int, passed_s: float, seen: Observation, now: WindowMetrics, away: F64
@@ -99,25 +108,30 @@ class GuardBaseline:
 
         `now` holds the window's metrics. `away` holds their distances from the baseline, less sampling noise.
         """
-        by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
-        squares = (now.values - self.metrics.recent[0]) ** 2 / by_chance
-        self.scatter = update_running_median(self.scatter, squares, self.seen[0] + 1)
+        sampling_variance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
+        squares = (now.values - self.metrics.recent[0]) ** 2 / sampling_variance
+        self.scatter = update_running_median(self.scatter, squares, self.seen[_LONG] + 1)
         self.noise = now.noise
+
         self.metrics.add_window(begin_us, now.values)
         self.ages_s += np.where(np.isnan(now.values), 0.0, np.minimum(passed_s, self._age_steps_s))
         self.spread = self._robust_deviation()
         self.largest.add_window(away, passed_s)
+
         totals = seen.values.sum(axis=(1, 2), keepdims=True)
         shares = seen.values / np.maximum(totals, 1.0)
         hour = begin_us // HOUR_US % HOURS
-        for row, weight in ((0, _LONG_WEIGHT), (1, _RECENT_WEIGHT), (2 + hour, _HOUR_WEIGHT)):
+        weights = {_LONG: _LONG_WEIGHT, _RECENT: _RECENT_WEIGHT, _FIRST_HOUR + hour: _HOUR_WEIGHT}
+        for row, weight in weights.items():
             self.seen[row] += 1
             # The first windows get equal weights.
             self.shares[row] += max(weight, 1 / self.seen[row]) * (shares - self.shares[row])
-        own = numeric_moments(seen)[1]
-        units = self.units[self._metric_set.means]
-        step = max(_LONG_WEIGHT, 1 / self.seen[0]) * (np.maximum(own, _LEAST_UNIT) - units)
-        units += np.nan_to_num(step)
+
+        _, deviations = numeric_moments(seen)
+        means = self._metric_set.means
+        weight = max(_LONG_WEIGHT, 1 / self.seen[_LONG])
+        step = weight * (np.maximum(deviations, _LEAST_UNIT) - self.units[means])
+        self.units[means] += np.nan_to_num(step)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -138,14 +152,15 @@ class GuardBaseline:
             saved = ~np.isin(names, OF_SERVED)
         elif state.get("names") != names:
             raise GuardError("the anomaly guard's saved baseline is for different columns")
+
         try:
             self.metrics.load(state["figures"], saved)
             self.examples.load(state["examples"])
             self.largest.values = unpack_floats(state["largest"], self.largest.values, saved)
             self._overdispersion.state = unpack_floats(state["clumps"], self._overdispersion.state)
             for name in _ARRAYS:
-                own = saved if name in _OF_METRICS else None
-                setattr(self, name, unpack_floats(state[name], getattr(self, name), own))
+                mask = saved if name in _OF_METRICS else None
+                setattr(self, name, unpack_floats(state[name], getattr(self, name), mask))
             self.spread = self._robust_deviation()
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error

@@ -9,7 +9,7 @@ import numpy as np
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
 
-# The time constant with which they decay.
+# The time constant with which the largest deviations decay.
 _FORGOTTEN_S = 14 * 86_400.0
 
 

@@ -46,13 +46,13 @@ class ObservedColumns:
         )
         order_metric = "rank correlation" if metrics.has_labels else "hit rate"
         return cls(
-            tuple(field.name for field in layout.fields),
-            (*layout.dense_slices,),
-            of_numbers,
-            inputs,
-            layout.counted + layout.paired,
-            () if metrics.loop is None else metrics.loop.unlogged,
-            order_metric if metrics.is_ranked else None,
+            ids=tuple(field.name for field in layout.fields),
+            numbers=tuple(layout.dense_slices),
+            of_numbers=of_numbers,
+            inputs=inputs,
+            counted=layout.counted + layout.paired,
+            unchecked=() if metrics.loop is None else metrics.loop.unlogged,
+            order_metric=order_metric if metrics.is_ranked else None,
         )
 
     @property
@@ -65,7 +65,8 @@ class WindowTotals(NamedTuple):
 
     All fields except `examples` and `rejected` (invalid records) cover only a sample of the examples.
     products: The sum of label × prediction.
-    gradients: The number of batches. norms: The sum of their log gradient norms.
+    gradients: The number of batches.
+    norms: The sum of their log gradient norms.
     """
 
     examples: float = 0.0
@@ -83,14 +84,25 @@ class WindowTotals(NamedTuple):
     norms_squared: float = 0.0
 
 
+# The positions of the fields of WindowTotals in Observation.sums.
+_position = WindowTotals._fields.index
+EXAMPLE_COUNT = _position("examples")
+REJECTED_COUNT = _position("rejected")
+_SAMPLE_COUNT = _position("sample")
+LABEL_SUMS = slice(_SAMPLE_COUNT, _position("labels_squared") + 1)
+SCORE_SUMS = slice(_SAMPLE_COUNT, _position("losses_squared") + 1)
+GRADIENT_SUMS = slice(_position("gradients"), _position("norms_squared") + 1)
+
+
 @dataclass(frozen=True, slots=True)
 class Observation:
     """The data statistics of one time window. The float64 arrays must not be modified once they are shared.
 
-    sums: The fields of Sums. values: [columns, BUCKETS, 2], example counts by value bucket and label.
+    sums: The fields of WindowTotals.
+    values: [columns, BUCKETS, 2], example counts by value bucket and label.
     unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
-    served: The fields of Sums from `sample` to `losses_squared`, for the predictions that were served.
+    served: The fields of WindowTotals from `sample` to `losses_squared`, for the predictions that were served.
     unscored: The part of `sample`, `labels` and `labels_squared` that comes from examples without a prediction.
     hits: The number of sampled recommendations that had the event's item, and the number of all.
     """
@@ -117,17 +129,22 @@ class Observation:
     @property
     def example_count(self) -> float:
         """The number of trained examples."""
-        return float(self.sums[0])
+        return float(self.sums[EXAMPLE_COUNT])
+
+    @property
+    def rejected_count(self) -> float:
+        """The number of invalid records."""
+        return float(self.sums[REJECTED_COUNT])
 
     @property
     def record_count(self) -> float:
         """The number of trained examples plus invalid records."""
-        return float(self.sums[0] + self.sums[1])
+        return self.example_count + self.rejected_count
 
     @property
     def sampled_count(self) -> float:
         """The number of sampled examples."""
-        return float(self.sums[2])
+        return float(self.sums[_SAMPLE_COUNT])
 
     def copy(self) -> Observation:
         return Observation(

@@ -14,7 +14,12 @@ from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.guard.observation import (
     BUCKETS,
+    EXAMPLE_COUNT,
+    GRADIENT_SUMS,
+    LABEL_SUMS,
     MISSING,
+    REJECTED_COUNT,
+    SCORE_SUMS,
     Observation,
     ObservedColumns,
     ObservedWindows,
@@ -29,23 +34,35 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.metrics.retrieval import RetrievalSample
 
-# Sampling stays under 1 % of the time: a budget in examples per second, the fixed cost of a batch in
-# examples, and the usual sample per batch. A batch may also use half of the unspent budget.
-_PER_S, _FOR_A_BATCH, _SAMPLED = 2_000.0, 32, 64
+# Sampling stays under 1 % of the time. Its budget grows by this many examples per second, up to _MOST_SAVED.
+_PER_S = 2_000.0
 _MOST_SAVED = 2_000.0
+# The fixed cost of sampling a batch, in examples.
+_FOR_A_BATCH = 32
+# The usual sample per batch. A batch may also use half of the unspent budget.
+_SAMPLED = 64
 # Sum this many examples at once, because fewer would cost as much.
 _TOGETHER = 256
 # The number of windows kept for the coordinator, and the sustained limit of new windows per second.
-_MOST_WINDOWS, _WINDOWS_PER_S = 64, 20.0
+_MOST_WINDOWS = 64
+_WINDOWS_PER_S = 20.0
+
 # Buckets of asinh(value) are 0.5 wide, which covers 0.5 to two million of either sign.
-_PER_UNIT, _MIDDLE = 2.0, MISSING // 2
-_SPREAD, _OTHER_SPREAD = np.uint64(0x9E3779B97F4A7C15), np.uint64(0xC2B2AE3D27D4EB4F)
-_TO_BUCKET, _TO_MARK = np.uint64(64 - 6), np.uint64(64 - 20)
-_IDENTITY, _NO_IDENTITY = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
+_PER_UNIT = 2.0
+_MIDDLE = MISSING // 2
+# An ID is hashed by multiplying it and keeping the top bits: 6 for its bucket, and 20 for its entry in _KnownIds.
+_BUCKET_FACTOR = np.uint64(0x9E3779B97F4A7C15)
+_BUCKET_SHIFT = np.uint64(64 - 6)
+_ENTRY_FACTOR = np.uint64(0xC2B2AE3D27D4EB4F)
+_ENTRY_SHIFT = np.uint64(64 - 20)
+_IDENTITY = np.uint64(IDENTITY_MASK)
+_NO_IDENTITY = np.uint64(MISSING_IDENTITY)
+
 _LEAST_PROBABILITY = 1e-7
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
 # These pushed values are stream statistics rather than gradients. Label statistics are named by their loss.
-_STATISTICS, _OF_LABELS = (BASE_RATE, *(stage.name for stage in STAGES)), "labels."
+_STATISTICS = (BASE_RATE, *(stage.name for stage in STAGES))
+_OF_LABELS = "labels."
 
 
 class _Sample(NamedTuple):
@@ -76,11 +93,13 @@ class StreamObserver:
         # IDs can be classified as new only after they have been tracked for this long.
         self._memory_us = round(settings.warm_up_s * 1e6)
         self._now_s = now_s
+
         self._windows: dict[int, Observation] = {}
         self._changed: set[int] = set()
         self._clock_us = self._since_us = self._first_window = 0
         self._waiting: list[_Sample] = []
         self._n_waiting = 0
+
         self._sample_budget = _MOST_SAVED
         self._sample_refill_s = 0.0
         self._window_budget = float(_MOST_WINDOWS)
@@ -95,10 +114,11 @@ class StreamObserver:
     def record_rejected(self, records: int) -> None:
         number = self._clock_us // self._window_us
         if records and number in self._windows:
-            self._get_or_create_window(number).sums[1] += records / self._stride
+            self._get_or_create_window(number).sums[REJECTED_COUNT] += records / self._stride
 
     def record_hits(self, sample: RetrievalSample) -> None:
-        if (number := self._clock_us // self._window_us) in self._windows:
+        number = self._clock_us // self._window_us
+        if number in self._windows:
             hits = int(np.count_nonzero(sample.top == sample.wanted[:, None]))
             self._get_or_create_window(number).hits[:] += hits, len(sample.rows)
 
@@ -112,19 +132,22 @@ class StreamObserver:
         """Observe a trained batch and its predictions from before training, float32[size] or [size, labels]."""
         if not batch.size or batch.labels is None:
             return
+
         before = self._clock_us // self._window_us
         window, windows = self._assign_windows(batch.event_ts_us)
         if window != before and not self._can_open_windows(window - before if before else 1):
             self._discard_windows(window + 1)
         if window < self._first_window:
             return
+
         sums = self._get_or_create_window(window).sums
         if windows is None:
-            sums[0] += batch.size
+            sums[EXAMPLE_COUNT] += batch.size
         else:
             for number, examples in zip(*np.unique(windows, return_counts=True), strict=True):
                 if number >= self._first_window:
-                    self._get_or_create_window(int(number)).sums[0] += examples
+                    self._get_or_create_window(int(number)).sums[EXAMPLE_COUNT] += examples
+
         size = self._sample_size(batch.size)
         if not size:
             return
@@ -132,7 +155,8 @@ class StreamObserver:
             norm = _gradient_norm(gradients)
             if norm > 0:
                 value = float(np.log(norm))
-                sums[-3:] += (1.0, value, value * value)
+                sums[GRADIENT_SUMS] += (1.0, value, value * value)
+
         self._waiting.append(
             _sample_batch(batch, size, self._columns, predictions, window, windows, slates)
         )
@@ -186,23 +210,25 @@ class StreamObserver:
         return True
 
     def _discard_windows(self, first: int) -> None:
-        self._windows, self._changed, self._waiting = {}, set(), []
+        self._windows = {}
+        self._changed = set()
+        self._waiting = []
         self._n_waiting = 0
         self._first_window = first
 
     def _get_or_create_window(self, number: int) -> Observation:
-        found = self._windows.get(number)
-        if found is None:
-            found = self._windows[number] = Observation.empty(self._columns)
+        window = self._windows.get(number)
+        if window is None:
+            window = self._windows[number] = Observation.empty(self._columns)
             self._first_window = self._first_window or number
             if len(self._windows) > _MOST_WINDOWS:
                 del self._windows[min(self._windows)]
                 self._first_window = min(self._windows)
         elif number not in self._changed:
             # Copy on write, because a snapshot may share the old arrays.
-            found = self._windows[number] = found.copy()
+            window = self._windows[number] = window.copy()
         self._changed.add(number)
-        return found
+        return window
 
     def _flush_samples(self) -> None:
         waiting = self._waiting
@@ -210,40 +236,49 @@ class StreamObserver:
         self._n_waiting = 0
         if not waiting:
             return
+
         windows = np.concatenate([batch.windows for batch in waiting])
         fids = np.concatenate([batch.fids for batch in waiting], axis=1)
         dense = np.concatenate([batch.dense for batch in waiting])
         labels = np.concatenate([batch.labels for batch in waiting]).astype(np.float64)
         predictions = np.concatenate([batch.predictions for batch in waiting]).astype(np.float64)
-        known = np.isfinite(labels) & np.isfinite(predictions)
         served = np.concatenate([batch.served for batch in waiting]).astype(np.float64)
-        is_served = np.isfinite(labels) & np.isfinite(served)
+
         is_new = self._known_ids.record(fids)
         remembers = self._clock_us - self._since_us >= self._memory_us
-        first = int(windows[0])
-        last = int(windows[-1])
-        for number in (first,) if first == last else np.unique(windows).tolist():
+        is_one_window = windows[0] == windows[-1]
+        numbers = windows[:1] if is_one_window else np.unique(windows)
+        for number in numbers.tolist():
             if number not in self._windows:
                 continue
-            rows = slice(None) if first == last else np.flatnonzero(windows == number)
+            rows = slice(None) if is_one_window else np.flatnonzero(windows == number)
             seen = self._get_or_create_window(number)
-            seen.sums[2:10] += self._score_sums(
-                labels[rows][known[rows]], predictions[rows][known[rows]]
-            )
-            if len(unscored := labels[rows][np.isfinite(labels[rows]) & ~known[rows]]):
-                label_sums = np.array([len(unscored), unscored.sum(), unscored @ unscored])
-                seen.sums[2:5] += label_sums
-                seen.unscored[:] += label_sums
-            if (own := is_served[rows]).any():
-                seen.served[:] += self._score_sums(labels[rows][own], served[rows][own])
+            self._count_predictions(seen, labels[rows], predictions[rows], served[rows])
             positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)
             self._count_features(seen, fids[:, rows], dense[rows], positive)
             if remembers:
                 seen.unseen[:, 0] += fids[:, rows].shape[1]
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
+    def _count_predictions(
+        self, seen: Observation, labels: F64, predictions: F64, served: F64
+    ) -> None:
+        has_label = np.isfinite(labels)
+        is_scored = has_label & np.isfinite(predictions)
+        seen.sums[SCORE_SUMS] += self._score_sums(labels[is_scored], predictions[is_scored])
+
+        unscored = labels[has_label & ~is_scored]
+        if len(unscored):
+            label_sums = np.array([len(unscored), unscored.sum(), unscored @ unscored])
+            seen.sums[LABEL_SUMS] += label_sums
+            seen.unscored[:] += label_sums
+
+        is_served = has_label & np.isfinite(served)
+        if is_served.any():
+            seen.served[:] += self._score_sums(labels[is_served], served[is_served])
+
     def _score_sums(self, labels: F64, predictions: F64) -> tuple[float, ...]:
-        """Return the example count and the sums of labels, predictions and losses, in the order of Sums."""
+        """Return the example count and the sums of labels, predictions and losses, in the order of WindowTotals."""
         if self._columns.of_numbers:
             losses = (predictions - labels) ** 2
         else:
@@ -261,17 +296,19 @@ class StreamObserver:
         )
 
     def _count_features(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
-        buckets = (fids * _SPREAD >> _TO_BUCKET).astype(np.int64)
+        buckets = (fids * _BUCKET_FACTOR >> _BUCKET_SHIFT).astype(np.int64)
         buckets[(fids & _IDENTITY) == _NO_IDENTITY] = MISSING
+
         if dense.shape[1]:
             scaled = np.arcsinh(dense.T.astype(np.float64))
-            is_there = np.isfinite(scaled)
-            scaled[~is_there] = 0.0
+            is_present = np.isfinite(scaled)
+            scaled[~is_present] = 0.0
             places = np.clip(scaled * _PER_UNIT + _MIDDLE, 0, MISSING - 1).astype(np.int64)
-            buckets = np.concatenate([buckets, np.where(is_there, places, MISSING)])
-            seen.moments[:, 0] += is_there.sum(axis=1)
+            buckets = np.concatenate([buckets, np.where(is_present, places, MISSING)])
+            seen.moments[:, 0] += is_present.sum(axis=1)
             seen.moments[:, 1] += scaled.sum(axis=1)
             seen.moments[:, 2] += np.einsum("ij,ij->i", scaled, scaled)
+
         cells = (np.arange(len(buckets))[:, None] * BUCKETS + buckets) * 2 + positive
         seen.values.reshape(-1)[:] += np.bincount(cells.reshape(-1), minlength=seen.values.size)
 
@@ -287,17 +324,20 @@ class _KnownIds:
 
     def record(self, fids: U64) -> Bool:
         """Mark feature IDs as seen, and return a mask of those that were new."""
-        at = (fids * _OTHER_SPREAD >> _TO_MARK).astype(np.int64)
-        is_marked = self._new[at]
-        places = np.arange(at.size, dtype=np.int32).reshape(at.shape)
-        self._places[at] = places
+        entries = (fids * _ENTRY_FACTOR >> _ENTRY_SHIFT).astype(np.int64)
+        is_marked = self._new[entries]
+        places = np.arange(entries.size, dtype=np.int32).reshape(entries.shape)
+        self._places[entries] = places
         # An ID that occurs several times is new only once.
-        found: Bool = ~(is_marked | self._old[at]) & (self._places[at] == places)
-        self._new[at] = True
-        self._marked_count += at.size - int(np.count_nonzero(is_marked))
+        is_new: Bool = ~(is_marked | self._old[entries]) & (self._places[entries] == places)
+
+        self._new[entries] = True
+        self._marked_count += entries.size - int(np.count_nonzero(is_marked))
         if self._marked_count > len(self._new) // 4:
-            self._old, self._new, self._marked_count = self._new, np.zeros_like(self._new), 0
-        return found
+            self._old = self._new
+            self._new = np.zeros_like(self._old)
+            self._marked_count = 0
+        return is_new
 
 
 def _sample_batch(
@@ -314,7 +354,8 @@ def _sample_batch(
     # A fixed stride would sample the same few positions of every slate.
     starts = np.arange(0, batch.size, stride)
     jitter = np.arange(len(starts)) * _GOLDEN_RATIO % 1.0 * np.minimum(stride, batch.size - starts)
-    step = starts + jitter.astype(np.int64)
+    rows = starts + jitter.astype(np.int64)
+
     labels = batch.labels if batch.labels is not None else predictions
     served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
     if labels.ndim > 1:  # only the first label is observed
@@ -324,29 +365,30 @@ def _sample_batch(
     if columns.order_metric and slates is not None:
         predictions = slate_ranks(predictions, slates)
         served = slate_ranks(served, slates)
-    labels = labels[step]
-    fids = [_first_fids(column, step) for column in batch.columns.values()]
+
+    labels = labels[rows]
+    fids = [_first_fids(column, rows) for column in batch.columns.values()]
     n = len(labels)
     return _Sample(
-        windows=np.full(n, window) if windows is None else windows[step],
+        windows=np.full(n, window) if windows is None else windows[rows],
         fids=np.concatenate(fids).reshape(len(fids), n) if fids else np.empty((0, n), np.uint64),
-        dense=batch.dense[step] if columns.inputs is None else batch.dense[step][:, columns.inputs],
+        dense=batch.dense[rows] if columns.inputs is None else batch.dense[rows][:, columns.inputs],
         labels=labels,
-        predictions=predictions[step],
-        served=served[step],
+        predictions=predictions[rows],
+        served=served[rows],
     )
 
 
-def _first_fids(column: FidColumn, step: I64) -> U64:
+def _first_fids(column: FidColumn, rows: I64) -> U64:
     """Return each sampled example's first feature ID, or the ID for a missing value."""
     if column.offsets is None:
-        return column.fids[step]
-    begins = column.offsets[:-1][step]
-    ends = column.offsets[1:][step]
+        return column.fids[rows]
+    begins = column.offsets[:-1][rows]
+    ends = column.offsets[1:][rows]
     if not len(column.fids):
         return np.full(len(begins), _NO_IDENTITY)
-    found = column.fids[np.minimum(begins, len(column.fids) - 1)]
-    return np.where(begins < ends, found, _NO_IDENTITY)
+    firsts = column.fids[np.minimum(begins, len(column.fids) - 1)]
+    return np.where(begins < ends, firsts, _NO_IDENTITY)
 
 
 def _gradient_norm(gradients: Mapping[str, F32]) -> float:

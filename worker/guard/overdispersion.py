@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 _STAY = 6
 # The nonlinear seasonal change in counts over that time, as a fraction of the count.
 _SEASON = 0.05
-_WEIGHT, _STEP = 0.01, 0.03
+# The update rate of the means, and the smallest relative step of a running median.
+_WEIGHT = 0.01
+_STEP = 0.03
 # A deviation beyond this many times the median is a change of rate rather than one visitor.
 _MOST = 10.0
 # The median of a squared standard normal variable.
@@ -23,7 +25,7 @@ _LEAST_EXAMPLES = 10.0
 
 
 class Overdispersion:
-    """A running estimate of the examples per visitor (`size`), as the variance-to-mean ratio of counts.
+    """A running estimate of the examples per visitor (`factor`), as the variance-to-mean ratio of counts.
 
     It is the larger of two estimates. The median difference between neighboring time windows ignores
     seasonality and jumps, but misses long or heavy visits. A half-hour mean captures those, and is capped at
@@ -36,29 +38,33 @@ class Overdispersion:
 
     @property
     def factor(self) -> float:
-        median, _, squares, by_chance = self.state.tolist()
-        return float(max(1.0, median, squares / by_chance if by_chance else 1.0))
+        median, _, mean_square, mean_expected = self.state.tolist()
+        return float(max(1.0, median, mean_square / mean_expected if mean_expected else 1.0))
 
     def add_window_count(self, examples: float, before: F64) -> None:
         """Add a normal time window's example count. `before` has the last 12 (or NaN), newest first."""
-        median, windows, *means = self.state.tolist()
+        median, windows, mean_square, mean_expected = self.state.tolist()
+
+        # The difference of two Poisson counts has their sum as its variance.
         both = examples + before[0]
         if both >= _LEAST_EXAMPLES:
             windows += 1
             square = np.array((examples - before[0]) ** 2 / both)
             median = float(update_running_median(np.array(median), square, windows))
+
+        # Compare an earlier count with the mean of those _STAY windows before and after it, which cancels a trend.
         middle = before[_STAY - 1]
         oldest = before[2 * _STAY - 1]
         if not np.isnan(oldest):
-            away = middle - (examples + oldest) / 2
-            by_chance = middle + (examples + oldest) / 4
+            deviation = middle - (examples + oldest) / 2
+            poisson_variance = middle + (examples + oldest) / 4
             season = _SEASON * (examples + 2 * middle + oldest) / 4
-            squares = min(max(away**2 - season**2, 0.0), _MOST * median * by_chance)
-            means = [
-                mean + _WEIGHT * (new - mean)
-                for mean, new in zip(means, (squares, by_chance), strict=True)
-            ]
-        self.state = np.array([median, windows, *means])
+            unexplained = max(deviation**2 - season**2, 0.0)
+            capped = min(unexplained, _MOST * median * poisson_variance)
+            mean_square += _WEIGHT * (capped - mean_square)
+            mean_expected += _WEIGHT * (poisson_variance - mean_expected)
+
+        self.state = np.array([median, windows, mean_square, mean_expected])
 
 
 def update_running_median(median: F64, squares: F64, windows: float) -> F64:
@@ -67,6 +73,6 @@ def update_running_median(median: F64, squares: F64, windows: float) -> F64:
     `windows` counts the updates including this one. NaN is ignored, and the result is at least 1.
     """
     step = max(_STEP, 0.5 / float(np.sqrt(windows)))
-    further = np.nan_to_num(np.sign(squares / _MEDIAN_SQUARE - median))
-    found: F64 = np.maximum(1.0, median * np.exp(step * further))
-    return found
+    direction = np.nan_to_num(np.sign(squares / _MEDIAN_SQUARE - median))
+    updated: F64 = np.maximum(1.0, median * np.exp(step * direction))
+    return updated

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from trilith.worker.guard.season import SeasonalBaseline
 
 # The tolerated factors below and above the usual rate, as logarithms.
-_RARELY, _OFTEN = float(np.log(12.0)), float(np.log(7.0))
+_LOW_LIMIT = float(np.log(12.0))
+_HIGH_LIMIT = float(np.log(7.0))
 # During an alarm, the limits shrink by this factor. Otherwise the hourly change of the baseline could end the
 # alarm while the fault persists.
 _WHILE_OUT = 0.7
@@ -24,13 +25,15 @@ _OTHER_DAYS = 0.55
 # another. The newest is not used, because a bot may have started in it.
 _BEFORE = 1
 # An alarm needs at least this many visitors below or above the usual number.
-_LEAST_MISSING, _LEAST_BEYOND = 60.0, 100.0
+_LEAST_MISSING = 60.0
+_LEAST_BEYOND = 100.0
 # Silence for this fraction of a window raises an alarm before the window closes.
 _SILENT = 0.75
 # Treat at least this fraction of a window as elapsed, because traffic is bursty.
 _LEAST_PASSED = 0.1
 # In a sparse stream, up to this many windows are summed.
 _MOST_WINDOWS = 2_016
+# An alarm needs this multiple of the largest deviation in normal windows.
 _BY_LARGEST = 1.25
 
 
@@ -60,7 +63,8 @@ def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
 class RateGuard:
     """A detector of time windows with abnormally few or many examples. Windows must arrive in order.
 
-    clump: Examples per visitor. largest: The largest deviations from the usual rate in normal windows.
+    clump: Examples per visitor.
+    largest: The largest deviations from the usual rate in normal windows.
     """
 
     def __init__(self) -> None:
@@ -89,16 +93,18 @@ class RateGuard:
     def close_window(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
         """Return whether a finished window's example rate is anomalous, and its (low, high) log ratios."""
         self._idle_time_in_windows(number + 1.0, examples)
-        self._last_arrival_count, self._closed_windows = 0.0, number + 1
+        self._last_arrival_count = 0.0
+        self._closed_windows = number + 1
+
         window = _WindowCount(examples, usual.fewest, usual.most)
-        rarely = self._low_rate_score(window)
-        often = self._high_rate_score(window)
+        low_score = self._low_rate_score(window)
+        high_score = self._high_rate_score(window)
         self._windows.append(window)
-        is_out = self._was_abnormal = self._is_out_of_range(rarely, often)
-        if is_out:
+        is_abnormal = self._was_abnormal = self._is_out_of_range(low_score, high_score)
+        if is_abnormal:
             # Report each anomaly once.
             self._windows.clear()
-        return is_out, np.array([rarely, often])
+        return is_abnormal, np.array([low_score, high_score])
 
     def forget_recent(self) -> None:
         """Stop summing earlier windows with those that follow."""
@@ -108,17 +114,15 @@ class RateGuard:
         """Return the time since the last example arrived, measured in window lengths."""
         # Windows that were not observed do not count as silence.
         if examples > self._last_arrival_count or at > self._closed_windows + 1:
-            self._last_arrival, self._last_arrival_count, self._closed_windows = (
-                at,
-                examples,
-                int(at),
-            )
+            self._last_arrival = at
+            self._last_arrival_count = examples
+            self._closed_windows = int(at)
         return at - self._last_arrival
 
-    def _is_out_of_range(self, rarely: float, often: float) -> bool:
-        limits = np.maximum([_RARELY, _OFTEN], _BY_LARGEST * self.largest.values)
+    def _is_out_of_range(self, low_score: float, high_score: float) -> bool:
+        limits = np.maximum([_LOW_LIMIT, _HIGH_LIMIT], _BY_LARGEST * self.largest.values)
         limits *= _WHILE_OUT if self._was_abnormal else 1.0
-        return bool(rarely > limits[0] or often > limits[1])
+        return bool(low_score > limits[0] or high_score > limits[1])
 
     def _high_rate_score(self, window: _WindowCount) -> float:
         """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""

@@ -12,7 +12,10 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
 
 HOUR_US = 3_600_000_000
-HOURS, _DAYS, _RECENT = 24, 7, 12
+HOURS = 24
+_DAYS = 7
+# The number of windows that count as recent.
+_RECENT = 12
 
 
 class SeasonalBaseline:
@@ -46,12 +49,14 @@ class SeasonalBaseline:
         self.recent = np.roll(self.recent, 1, axis=0)
         self.recent[0] = row
         self._usual[0] = nan_median(self.recent)
+
         day, hour = divmod(begin_us // HOUR_US, HOURS)
         if self._newest[hour, 0] != day:
             self._hours[hour] = np.roll(self._hours[hour], 1, axis=0)
             self._hours[hour, 0] = row
             self._newest[hour] = day, 1
             return
+
         self._newest[hour, 1] += 1
         mean = self._hours[hour, 0]
         later = mean + np.nan_to_num(row - mean) / self._newest[hour, 1]
@@ -88,11 +93,12 @@ def nan_median(values: F64) -> F64:
     if not np.isnan(ordered[-1]).any():  # NaN sorts last
         middle: F64 = (ordered[(rows - 1) // 2] + ordered[rows // 2]) / 2
         return middle
+
     known = np.count_nonzero(~np.isnan(values), axis=0)
     low = np.take_along_axis(ordered, np.maximum(known - 1, 0)[None] // 2, axis=0)[0]
     high = np.take_along_axis(ordered, np.minimum(known // 2, rows - 1)[None], axis=0)[0]
-    found: F64 = np.where(known > 0, (low + high) / 2, np.nan)
-    return found
+    median: F64 = np.where(known > 0, (low + high) / 2, np.nan)
+    return median
 
 
 def pack_floats(values: F64) -> bytes:
@@ -105,7 +111,7 @@ def unpack_floats(data: bytes, like: F64, saved: Bool | None = None) -> F64:
 
     saved: A mask of the positions on the last axis that the data has. The others keep the values of `like`.
     """
-    found = like.copy()
-    own = slice(None) if saved is None else saved
-    found[..., own] = np.frombuffer(data, "<f4").reshape(like[..., own].shape)
-    return found
+    values = like.copy()
+    positions = slice(None) if saved is None else saved
+    values[..., positions] = np.frombuffer(data, "<f4").reshape(like[..., positions].shape)
+    return values

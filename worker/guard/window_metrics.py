@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.guard.observation import MISSING, ObservedColumns, WindowTotals
+from trilith.worker.guard.observation import LABEL_SUMS, MISSING, ObservedColumns, WindowTotals
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
@@ -16,7 +16,13 @@ if TYPE_CHECKING:
 # The metrics of the whole stream. The per-column metrics follow them.
 OF_SERVED = ("served entropy", "served calibration", "served ranking")
 STREAM = (
-    *("label", "entropy", "calibration", "ranking", "association", "gradient", "rejected"),
+    "label",
+    "entropy",
+    "calibration",
+    "ranking",
+    "association",
+    "gradient",
+    "rejected",
     *OF_SERVED,
 )
 LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(7)
@@ -58,30 +64,30 @@ class MetricSet:
 
     def __init__(self, columns: ObservedColumns) -> None:
         self.columns = columns
-        stream = [*STREAM]
+
+        # Each metric has a kind, which determines its thresholds.
+        stream_names = [*STREAM]
         kinds = [name.removeprefix("served ") for name in STREAM]
         if columns.order_metric:
-            stream[RANKING] = kinds[RANKING] = kinds[-1] = columns.order_metric
-        kinds += [kind for kind in OF_IDS for _ in columns.ids]
-        kinds += [kind for kind in OF_NUMBERS for _ in columns.numbers]
-        named = [name for _ in OF_IDS for name in columns.ids]
-        named += [name for _ in OF_NUMBERS for name in columns.numbers]
-        self.names = (
-            *stream,
-            *(f"{k} of {n}" for k, n in zip(kinds[len(STREAM) :], named, strict=True)),
-        )
+            stream_names[RANKING] = columns.order_metric
+            kinds[RANKING] = kinds[STREAM.index("served ranking")] = columns.order_metric
+        per_column = [(kind, column) for kind in OF_IDS for column in columns.ids]
+        per_column += [(kind, column) for kind in OF_NUMBERS for column in columns.numbers]
+        kinds += [kind for kind, _ in per_column]
+        column_of = [None] * len(STREAM) + [column for _, column in per_column]
+        self.names = (*stream_names, *(f"{kind} of {column}" for kind, column in per_column))
+
         self.least: F64 = np.array([_LEAST[kind] for kind in kinds])
         self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
         self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
         self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
         counted = columns.numbers[len(columns.numbers) - columns.counted :]
-        self.of_counts: Bool = np.array([False] * len(STREAM) + [name in counted for name in named])
+        self.of_counts: Bool = np.array([column in counted for column in column_of])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
         self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "gradient"))
         self._is_calibration: Bool = np.array(kinds) == "calibration"
-        self._is_checked: Bool = np.array(
-            [True] * len(STREAM) + [name not in columns.unchecked for name in named]
-        )
+        self._is_checked: Bool = np.array([column not in columns.unchecked for column in column_of])
+
         # The positions of the mean metrics.
         self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
         places = {name: place for place, name in enumerate(self.names)}
@@ -89,7 +95,7 @@ class MetricSet:
         # metric.
         self._varying: I64 = np.flatnonzero([kind in _VARYING for kind in kinds])
         self._heaviest: I64 = np.array(
-            [places["heaviest of " + self.names[at].split(" of ", 1)[1]] for at in self._varying],
+            [places[f"heaviest of {column_of[index]}"] for index in self._varying],
             np.int64,
         )
 
@@ -100,12 +106,13 @@ class MetricSet:
         """
         sums = WindowTotals(*seen.sums.tolist())
         sample = max(seen.sampled_count, _TINY)
-        chance = 1 / np.sqrt(sample)
+        standard_error = 1 / np.sqrt(sample)
         counts = seen.values.sum(axis=2)
         totals = np.maximum(counts.sum(axis=1), _TINY)
         present = counts[:, :MISSING]
         largest = present.max(axis=1, initial=0.0)
         stream, noise = self._stream_metrics(seen, sums, references)
+
         ids = len(self.columns.ids)
         missing = arcsine_transform(counts[:, MISSING], totals)
         heaviest = arcsine_transform(largest, totals)
@@ -115,18 +122,23 @@ class MetricSet:
         unseen = arcsine_transform(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
         unseen[seen.unseen[:, 0] == 0] = np.nan
         mean, deviation = numeric_moments(seen)
+
+        # The order is that of `names`: the stream, OF_IDS for the ID columns, and OF_NUMBERS for the others.
         parts = (missing, heaviest, distribution)
         values = [stream, *(part[:ids] for part in parts), unseen]
         values += [*(part[ids:] for part in parts), mean]
-        noises = [noise, np.full(len(OF_IDS) * ids + (len(OF_NUMBERS) - 1) * len(mean), chance)]
-        noises.append(deviation * chance)
+        noises = [
+            noise,
+            np.full(len(OF_IDS) * ids + (len(OF_NUMBERS) - 1) * len(mean), standard_error),
+        ]
+        noises.append(deviation * standard_error)
         return WindowMetrics(np.concatenate(values), np.concatenate(noises))
 
     def metrics_to_check_mask(self, usual: F64) -> Bool:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
-        found = np.ones(len(self.names), np.bool_)
-        found[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
-        return found & self._is_checked
+        is_informative = np.ones(len(self.names), np.bool_)
+        is_informative[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
+        return is_informative & self._is_checked
 
     def nearest_normal(self, values: F64, usual: F64) -> F64:
         """Return the baselines for `values`. Any calibration between the usual and a perfect one is normal."""
@@ -146,66 +158,81 @@ class MetricSet:
         n = max(sums.sample, _TINY)
         values = np.full(len(STREAM), np.nan)
         noise = np.full(len(STREAM), 1 / np.sqrt(n))
+
         records = sums.examples + sums.rejected
         values[REJECTED] = arcsine_transform(np.array(sums.rejected), np.array(max(records, _TINY)))
         noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
         if sums.gradients:
             values[GRADIENT] = sums.norms / sums.gradients
-            noise[GRADIENT] = _standard_deviation(
-                sums.gradients, sums.norms, sums.norms_squared
-            ) / np.sqrt(sums.gradients)
+            deviation = _standard_deviation(sums.gradients, sums.norms, sums.norms_squared)
+            noise[GRADIENT] = deviation / np.sqrt(sums.gradients)
+
         if not self.columns.of_numbers:
             values[LABEL] = arcsine_transform(np.array(sums.labels), np.array(n))
             values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
-        own = slice(ENTROPY, RANKING + 1)
-        sample, labels, squares = (seen.sums[2:5] - seen.unscored).tolist()
+
+        of_predictions = slice(ENTROPY, RANKING + 1)
+        sample, labels, squares = (seen.sums[LABEL_SUMS] - seen.unscored).tolist()
         scored = sums._replace(sample=sample, labels=labels, labels_squared=squares)
         if scored.sample >= min(sums.sample, _LEAST_SERVED):
-            values[own], noise[own] = self._prediction_metrics(scored)
+            values[of_predictions], noise[of_predictions] = self._prediction_metrics(scored)
+
         served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
             values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)
-        if self.columns.order_metric == "hit rate" and seen.hits[1]:
-            values[RANKING], noise[RANKING] = arcsine_transform(*seen.hits), seen.hits[1] ** -0.5
+
+        hits, requests = seen.hits
+        if self.columns.order_metric == "hit rate" and requests:
+            values[RANKING] = arcsine_transform(hits, requests)
+            noise[RANKING] = requests**-0.5
         return values, noise
 
     def _prediction_metrics(self, sums: WindowTotals) -> tuple[F64, F64]:
         """Return the entropy, calibration and ranking metrics, and their standard errors."""
         n = max(sums.sample, _TINY)
-        chance = 1 / np.sqrt(n)
+        standard_error = 1 / np.sqrt(n)
         rate = sums.labels / n
         predicted = sums.predictions / n
-        spread = max(sums.labels_squared / n - rate * rate, 0.0)
+        label_variance = max(sums.labels_squared / n - rate * rate, 0.0)
         entropy = calibration = ranking = np.nan
-        entropy_noise = calibration_noise = chance
+        entropy_noise = calibration_noise = standard_error
+
         if self.columns.of_numbers:
-            usual = spread
+            baseline_loss = label_variance
         else:
             # Smooth the rate, because a rate that is small by chance would shrink the entropy too.
             smoothed = (sums.labels + 1) / (n + 2)
-            usual = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
+            baseline_loss = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
             calibration = np.log((sums.predictions + 1) / (sums.labels + 1))
             calibration_noise = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
-        few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
+
+        rarer_labels = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
         if self.columns.order_metric:
-            if few >= _LEAST_LABELS and spread > 0:
+            if rarer_labels >= _LEAST_LABELS and label_variance > 0:
                 # The predictions are ranks, with a variance of at most 1/12. For a binary label, the result is about
                 # 2 * GAUC - 1 (Somers' D), which does not depend on the positive rate.
-                unit = np.sqrt(spread / 12) if self.columns.of_numbers else spread / 2
+                unit = (
+                    np.sqrt(label_variance / 12) if self.columns.of_numbers else label_variance / 2
+                )
                 ranking = (sums.products / n - rate * predicted) / unit
-                chance *= np.sqrt(spread / 12) / unit
-            return np.array([np.nan, np.nan, ranking]), np.full(3, chance)
-        if few >= _LEAST_LABELS and usual > 0:
-            entropy = sums.losses / n / usual
-            own = _standard_deviation(n, sums.losses, sums.losses_squared) * chance / usual
+                standard_error *= np.sqrt(label_variance / 12) / unit
+            return np.array([np.nan, np.nan, ranking]), np.full(3, standard_error)
+
+        if rarer_labels >= _LEAST_LABELS and baseline_loss > 0:
+            entropy = sums.losses / n / baseline_loss
+            loss_noise = (
+                _standard_deviation(n, sums.losses, sums.losses_squared)
+                * standard_error
+                / baseline_loss
+            )
             # The rate in the denominator is noisy too.
-            entropy_noise = own + entropy / np.sqrt(few)
-            varied = max(sums.predictions_squared / n - predicted * predicted, 0.0)
-            if varied > 0 and spread > 0:
+            entropy_noise = loss_noise + entropy / np.sqrt(rarer_labels)
+            prediction_variance = max(sums.predictions_squared / n - predicted * predicted, 0.0)
+            if prediction_variance > 0 and label_variance > 0:
                 covariance = sums.products / n - rate * predicted
-                ranking = min(covariance / np.sqrt(varied * spread), 0.0)
+                ranking = min(covariance / np.sqrt(prediction_variance * label_variance), 0.0)
         values = np.array([entropy, calibration, ranking])
-        return values, np.array([entropy_noise, calibration_noise, chance])
+        return values, np.array([entropy_noise, calibration_noise, standard_error])
 
 
 def numeric_moments(seen: Observation) -> tuple[F64, F64]:
@@ -218,13 +245,13 @@ def numeric_moments(seen: Observation) -> tuple[F64, F64]:
 def arcsine_transform(part: F64, whole: F64) -> F64:
     """Apply the variance-stabilizing arcsine transform to the fractions part / whole (Anscombe 1948)."""
     share = (part + 0.375) / (whole + 0.75)
-    found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
-    return found
+    angle: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
+    return angle
 
 
 def invert_arcsine_transform(angle: F64) -> F64:
-    found: F64 = np.sin(angle / 2) ** 2
-    return found
+    share: F64 = np.sin(angle / 2) ** 2
+    return share
 
 
 def _standard_deviation(n: float, total: float, squares: float) -> float:
@@ -239,14 +266,15 @@ def _js_divergence(shares: F64, references: F64) -> F64:
     middle = np.maximum((shares + usual) / 2, _TINY)
     bits = shares * np.log2(np.maximum(shares, _TINY) / middle)
     bits = bits + usual * np.log2(np.maximum(usual, _TINY) / middle)
-    found: F64 = bits.sum(axis=2).min(axis=0) / 2
-    return found
+    divergence: F64 = bits.sum(axis=2).min(axis=0) / 2
+    return divergence
 
 
 def _divergence_bias(present: F64, totals: F64) -> F64:
+    """Return the divergence that sampling alone causes, which grows with the number of filled buckets."""
     filled = (present > 0).sum(axis=1)
-    found: F64 = filled / (8 * np.log(2) * totals)
-    return found
+    bias: F64 = filled / (8 * np.log(2) * totals)
+    return bias
 
 
 def _label_correlation(seen: Observation, rate: float, references: F64) -> float:
@@ -256,18 +284,20 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
     """
     if not len(references) or not 0 < rate < 1:
         return np.nan
+
     usual = references[0]
     weight = usual.sum(axis=2)
-    own = usual[..., 1].sum(axis=1, keepdims=True)
-    effect = usual[..., 1] - weight * own  # fraction × (the bucket's rate - the overall rate)
+    overall_rate = usual[..., 1].sum(axis=1, keepdims=True)
+    effect = (
+        usual[..., 1] - weight * overall_rate
+    )  # fraction × (the bucket's rate - the overall rate)
     with np.errstate(invalid="ignore", divide="ignore"):
         effect = np.where(weight > 0, effect / weight, 0.0)
+
     counts = seen.values.sum(axis=2)
-    size = (counts * effect**2).sum() * len(effect) * rate * (1 - rate)
-    return float(
-        (effect * (seen.values[..., 1] - counts * rate)).sum()
-        / np.sqrt(max(size * seen.sampled_count, _TINY))
-    )
+    covariance = (effect * (seen.values[..., 1] - counts * rate)).sum()
+    variance_product = (counts * effect**2).sum() * len(effect) * rate * (1 - rate)
+    return float(covariance / np.sqrt(max(variance_product * seen.sampled_count, _TINY)))
 
 
 def describe_anomaly(name: str, value: float, usual: float) -> str:
@@ -283,6 +313,7 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     elif kind in ("calibration", "served calibration", "gradient"):
         value = float(np.exp(value))
         usual = float(np.exp(usual))
+
     form = ".1%" if kind in _SHARES else ".3g"
     what = _REPORTED[kind].format(column)
     return f"{what} {value:{form}}, usually {usual:{form}}"

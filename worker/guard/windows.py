@@ -67,8 +67,10 @@ class GuardWindows:
             # Ignore a worker without examples. If the other workers discarded a window's statistics, its report would
             # suggest that the window had no traffic.
             return
+
         known = self._sources.setdefault(source, _WorkerObservations())
-        if (was_open := self.window_index_at(known.clock_us)) < observed.first:
+        was_open = self.window_index_at(known.clock_us)
+        if was_open < observed.first:
             # The worker discarded this window before it reported the final statistics, so drop the partial ones.
             known.windows.pop(was_open, None)
         if observed.clock_us != known.clock_us:
@@ -90,25 +92,26 @@ class GuardWindows:
         clock_us = self._watermark_us(live)
         if clock_us is None:
             return
+
         end = clock_us // self._window_us
         if self._next_window is None:
             # Skip the first window, which began before the job did.
             self._next_window = 1 + min(source.first for source in self._sources.values())
+
         # Skip a very long gap in event time. Also skip the windows for which no worker has kept statistics.
         is_long_gap = (end - self._next_window) * self._window_us > _LONGEST_GAP_US
-        known = (min([source.first, *source.windows]) for source in self._sources.values())
-        if (resume_at := max(min(known), end if is_long_gap else 0)) > self._next_window:
+        first_kept = min(min([source.first, *source.windows]) for source in self._sources.values())
+        resume_at = max(first_kept, end if is_long_gap else 0)
+        if resume_at > self._next_window:
             self.skipped = range(self.skipped[0] if self.skipped else self._next_window, resume_at)
             self._next_window = resume_at
+
         while self._next_window < end:
             number = self._next_window
-            self._next_window = self._next_window + 1
-            sources = self._sources.values()
-            skipping = [s for s in sources if number < s.first and number not in s.windows]
-            # If workers take turns, skip a window that any worker lacks, as that worker may have had all the examples.
-            is_unknown = len(skipping) == len(sources) or any(s.took_turns for s in skipping)
-            if not (is_unknown or self._is_between_stages(number)):
+            self._next_window += 1
+            if not (self._lacks_statistics(number) or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
+
         for key, source in list(self._sources.items()):
             source.windows = {
                 n: seen for n, seen in source.windows.items() if n >= self._next_window
@@ -129,6 +132,14 @@ class GuardWindows:
         passed = (clock_us - self._next_window * self._window_us) / self._window_us
         return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
 
+    def _lacks_statistics(self, number: int) -> bool:
+        sources = self._sources.values()
+        lacking = [
+            source for source in sources if number < source.first and number not in source.windows
+        ]
+        # If workers take turns, skip a window that any worker lacks, as that worker may have had all the examples.
+        return len(lacking) == len(sources) or any(source.took_turns for source in lacking)
+
     def _is_between_stages(self, number: int) -> bool:
         """Return whether a window overlaps the gap between the last historical event and the live stream's start."""
         return self.window_index_at(self._history_us) <= number < self._until_us / self._window_us
@@ -145,8 +156,8 @@ class GuardWindows:
         return max(min(clocks), max(clocks) - self._window_us) if clocks else None
 
     def _merge_window(self, number: int) -> Observation:
-        found = Observation.empty(self._columns)
+        merged = Observation.empty(self._columns)
         for source in self._sources.values():
             if number in source.windows:
-                found = found.merged_with(source.windows[number])
-        return found
+                merged = merged.merged_with(source.windows[number])
+        return merged
