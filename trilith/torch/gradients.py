@@ -6,7 +6,7 @@ import functools
 import inspect
 import warnings
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -25,12 +25,6 @@ if TYPE_CHECKING:
     from trilith.torch.ids import Ids
     from trilith.torch.storage import Storage
 
-    # The gradient of one lookup: uint64[n] keys, which may repeat, row hints, float32[n, dim] and string IDs.
-    _Occurrences = tuple[U64, I64, F32, dict[int, str]]
-    _Step = tuple[
-        GradientTotal, Optimizer, float, float
-    ]  # ends with the l2 and shrink of the weight decay
-
 # Warn about a table that was never updated after this many backward passes, or after this many of them were
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
 _MOST_PASSES = 256
@@ -39,6 +33,24 @@ _MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a
 
 _optimizer_steps = 0
 _warn = functools.partial(warnings.warn, stacklevel=3)
+
+
+class _LookupGradient(NamedTuple):
+    """The gradient of one lookup of n IDs."""
+
+    keys: U64  # [n], which may repeat
+    hints: I64  # [n] see trilith.torch.hinted
+    grads: F32  # [n, dim]
+    strings: dict[int, str]  # the string IDs by key
+
+
+class _Step(NamedTuple):
+    """A validated step. See push_with_decay() for the two kinds of weight decay."""
+
+    total: GradientTotal
+    optimizer: Optimizer
+    l2: float = 0.0
+    shrink: float = 0.0
 
 
 def unsupported_error(operation: str) -> SpecError:
@@ -50,6 +62,8 @@ def unsupported_error(operation: str) -> SpecError:
 
 
 class _NoGradient(torch.Tensor):
+    """A placeholder result of torch.autograd.grad(), which raises an error when it is used."""
+
     @classmethod
     def __torch_function__(cls, *_: Any, **__: Any) -> Any:
         raise SpecError("trilith.torch does not support torch.autograd.grad(); call backward()")
@@ -62,17 +76,20 @@ class Accumulator:
         self.storage = storage
         self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
         self.hooks: OrderedDict[int, Any] = OrderedDict()
+
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
         # to add them to _total.
-        self._running: list[_Occurrences | None] = []
-        self._finished: list[_Occurrences | None] = []
+        self._running: list[_LookupGradient | None] = []
+        self._finished: list[_LookupGradient | None] = []
         self._total: GradientTotal | None = None
         self._strings: dict[int, str] = {}
-        self.copies: torch.Tensor | None = (
-            None  # shares its version counter with track_weight_copy() tensors
-        )
-        self._dropped_in_eval = self._was_nonzero = False
+        self._was_nonzero = False  # to recognize a zero_grad() that keeps the tensor
+        # This scalar shares its version counter with the results of track_weight_copy().
+        self.copies: torch.Tensor | None = None
+
+        # The state of the warnings about a table that is not updated.
+        self._dropped_in_eval = False
         self._expects_first_step = True
         self._passes = self._missed_steps = self._last_optimizer_step = 0
 
@@ -104,13 +121,14 @@ class Accumulator:
         if ids is None:
             self._running.append(None)
             return
+
         keys = ids.keys
         grads = _grad_to_rows(grad)
         if kept is not None:
             keys = keys[kept]
             hints = hints[kept]
             grads = grads[kept]
-        self._running.append((keys, hints, grads, ids.strings))
+        self._running.append(_LookupGradient(keys, hints, grads, ids.strings))
 
     def finish_backward_pass(self, grad: torch.Tensor) -> torch.Tensor:
         self._finished = self._running
@@ -125,21 +143,28 @@ class Accumulator:
             device = handle.device
             clear_grad(handle)
         self._sync_from_grad()
+
         lookups = [lookup for lookup in self._finished if lookup is not None]
         self._dropped_in_eval |= len(lookups) < len(self._finished)
         self._finished = []
         if not lookups:
             return
-        total = self._align_gradient_rows(sum_gradients([lookup[:3] for lookup in lookups]))
+
+        parts = [(lookup.keys, lookup.hints, lookup.grads) for lookup in lookups]
+        total = self._align_gradient_rows(sum_gradients(parts))
         for hook in list(self.hooks.values()):
-            if (changed := hook(torch.from_numpy(total.grads))) is not None:
+            changed = hook(torch.from_numpy(total.grads))
+            if changed is not None:
                 total.grads[:] = _grad_to_rows(changed)
+
         if self._total is not None:
             total = self._align_gradient_rows(add_gradient_totals(self._total, total))
-        for *_, strings in lookups:
-            self._strings.update(strings)
-        self._total, self._was_nonzero = total, _is_nonzero(total.grads)
+        for lookup in lookups:
+            self._strings.update(lookup.strings)
+        self._total = total
+        self._was_nonzero = _is_nonzero(total.grads)
         self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
+
         if self._expects_first_step:
             group = torch.distributed
             if group.is_available() and group.is_initialized() and group.get_world_size() > 1:
@@ -147,8 +172,11 @@ class Accumulator:
                     "trilith.torch embeddings are not synchronized between processes; keep them out of "
                     "DistributedDataParallel and FSDP, or train with a Trilith job"
                 )
-            self._missed_steps += self._passes > 0 and self._last_optimizer_step != _optimizer_steps
-            self._passes = self._passes + 1
+
+            has_other_optimizer_stepped = self._last_optimizer_step != _optimizer_steps
+            if self._passes and has_other_optimizer_stepped:
+                self._missed_steps += 1
+            self._passes += 1
             self._last_optimizer_step = _optimizer_steps
             if self._passes >= _MOST_PASSES or self._missed_steps >= _MOST_MISSED_STEPS:
                 self.warn_if_never_stepped()
@@ -165,21 +193,27 @@ class Accumulator:
 
     def _align_gradient_rows(self, total: GradientTotal) -> GradientTotal:
         """Order the rows like those of the parameter, if their number allows code to combine the two."""
-        order = np.argsort(total.keys) if total.keys.size == len(self.storage.table) else None
-        return total if order is None else GradientTotal._make(column[order] for column in total)
+        if total.keys.size != len(self.storage.table):
+            return total
+        order = np.argsort(total.keys)
+        return GradientTotal._make(column[order] for column in total)
 
     def _sync_from_grad(self) -> None:
         """Apply to the total what zero_grad(), clipping or other code did to `grad`."""
-        if (total := self._total) is not None and total.keys.size:
-            grads = (
-                None if self.grad is None else _grad_to_rows(self.grad).reshape(total.grads.shape)
-            )
-            if grads is None or (self._was_nonzero and not _is_nonzero(grads)):
-                self.grad = None
-                self._total = None
-                self._strings = {}
-            else:
+        total = self._total
+        if total is None or not total.keys.size:
+            return
+
+        if self.grad is not None:
+            grads = _grad_to_rows(self.grad).reshape(total.grads.shape)
+            was_zeroed = self._was_nonzero and not _is_nonzero(grads)
+            if not was_zeroed:
                 self._total = GradientTotal(total.keys, total.hints, grads, total.counts)
+                return
+
+        self.grad = None
+        self._total = None
+        self._strings = {}
 
     def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
@@ -193,16 +227,19 @@ class Accumulator:
                 "a trilith.torch embedding is not updated in eval() mode; call train(), or freeze it "
                 "with requires_grad_(False)"
             )
+
         # GradScaler leaves it to fused optimizers to skip the step and to unscale the gradients.
         if total is None or getattr(source, "found_inf", False):
             return None
         self._expects_first_step = False
+
         sign = -1.0 if group.get("maximize") else 1.0
         factor = sign / float(getattr(source, "grad_scale", None) or 1.0)
         if factor != 1.0:
             total = total._replace(grads=_grad_to_rows(torch.from_numpy(total.grads) * factor))
         check_gradient("a trilith.torch embedding", total.grads)
         storage.check_capacity(total.keys)
+
         lr = float(group["lr"] if storage.lr is None else storage.lr)
         decay = float(group.get("weight_decay") or 0.0)
         if decay and (storage.optimizer or len(storage.table) > _MOST_DECAYED_ROWS):
@@ -211,13 +248,16 @@ class Accumulator:
                 f"the weight decay of a trilith.torch embedding {effect}; put its parameters() in "
                 "a parameter group with weight_decay=0"
             )
+
         if storage.optimizer is not None:
-            return total, storage.optimizer.with_learning_rate(clamp_rate(lr)), 0.0, 0.0
+            return _Step(total, storage.optimizer.with_learning_rate(clamp_rate(lr)))
         optimizer = matching_optimizer(source, group, lr, storage.steps + 1)
         if optimizer.kind != storage.table.spec.optimizer.kind:
+            # Another kind of optimizer starts from a new state, so this is its first step.
             optimizer = matching_optimizer(source, group, lr, 1)
-        l2, shrink = (0.0, lr * decay) if group.get("decoupled_weight_decay") else (decay, 0.0)
-        return total, optimizer, l2, shrink
+        if group.get("decoupled_weight_decay"):
+            return _Step(total, optimizer, shrink=lr * decay)
+        return _Step(total, optimizer, l2=decay)
 
     def step(self, prepared: _Step | None) -> None:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
@@ -249,16 +289,15 @@ def _grad_to_rows(grad: torch.Tensor) -> F32:
 
 
 def _is_nonzero(grads: F32) -> bool:
+    # The first row usually decides, which saves a scan of all rows.
     return bool(np.count_nonzero(grads[:1]) or grads.any())
 
 
 def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
-    pairs = (
-        (parameter, group) for group in optimizer.param_groups for parameter in group["params"]
-    )
     return {
         parameter.table_gradient: group
-        for parameter, group in pairs
+        for group in optimizer.param_groups
+        for parameter in group["params"]
         if hasattr(parameter, "table_gradient")
     }
 
@@ -270,7 +309,7 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
     _optimizer_steps += 1
     if _param_groups_by_table(optimizer) and not _patch_base_class_step(optimizer.__class__):
         hooks = step_pre_hooks(optimizer)
-        hooks[__name__] = hooks.pop(__name__, _before_step)
+        hooks[__name__] = hooks.pop(__name__, _before_step)  # adds it, or moves it to the end
 
 
 @functools.cache
@@ -280,7 +319,9 @@ def _patch_base_class_step(kind: Any) -> bool:
     if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
         return False
 
-    @functools.wraps(inner := base.step)
+    inner = base.step
+
+    @functools.wraps(inner)
     def step(*args: Any, **kwargs: Any) -> Any:
         if type(args[0]) is kind:
             args, kwargs = _before_step(args[0], args, kwargs)
@@ -299,8 +340,8 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
         # Validate all tables before changing one.
         steps = {
-            table: table.prepare_step(optimizer, g)
-            for table, g in _param_groups_by_table(optimizer).items()
+            table: table.prepare_step(optimizer, group)
+            for table, group in _param_groups_by_table(optimizer).items()
         }
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)

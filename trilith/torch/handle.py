@@ -9,11 +9,15 @@ import torch
 from trilith.torch.gradients import Accumulator, unsupported_error
 from trilith.torch.torch_private import as_plain_tensors
 
+# The names of the operations that use only a tensor's metadata, and so may act on the scalar itself.
 _IGNORES_VALUES = re.compile(
     r"__(get|set|repr|format|dir|hash|len)__|_?(is|has|new|register)_.*|.*(_like|storage|size)"
     r"|dim|ndimension|numel|nelement|stride|data_ptr|(requires_grad|detach)_|grad|backward"
 )
+# The names of the operations that change a tensor, or index it, which allows a change. In-place methods end with "_".
 _WRITES = re.compile(r".*[^_]_|__[gs]etitem__|set data")
+_INITIALIZERS = ("normal_", "uniform_", "constant_", "zero_", "fill_")
+_CONVERSIONS = ("to", "cpu", "float")
 
 
 class Handle(torch.nn.Parameter):
@@ -25,7 +29,13 @@ class Handle(torch.nn.Parameter):
     def __reduce_ex__(self, _: Any) -> Any:
         return bind, (torch.zeros_like(self, requires_grad=self.requires_grad), self.table_gradient)
 
-    grad = property(lambda h: h.table_gradient.grad, lambda h, new: h.table_gradient.replace(new))
+    @property
+    def grad(self) -> torch.Tensor | None:
+        return self.table_gradient.grad
+
+    @grad.setter
+    def grad(self, grad: torch.Tensor | None) -> None:
+        self.table_gradient.replace(grad)
 
     def register_hook(self, hook: Any) -> Any:
         removable = torch.utils.hooks.RemovableHandle(self.table_gradient.hooks)
@@ -34,44 +44,56 @@ class Handle(torch.nn.Parameter):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Intercept each PyTorch operation that has a handle among its arguments."""
         name = func.__name__
         kwargs = kwargs or {}
-        if getattr(func, "__self__", None) is torch.Tensor.data:
+        accesses_data = getattr(func, "__self__", None) is torch.Tensor.data
+        if accesses_data:
             name = "detach" if name == "__get__" else "set data"
+
         if name in ("_foreach_copy_", "_foreach_lerp_"):
-            for pair in zip(*args[:2], strict=True):
-                getattr(torch.Tensor, name.removeprefix("_foreach_"))(*pair, *args[2:], **kwargs)
+            method = getattr(torch.Tensor, name.removeprefix("_foreach_"))
+            for target, source in zip(args[0], args[1], strict=True):
+                method(target, source, *args[2:], **kwargs)
             return args[0]
+
         with as_plain_tensors():
             if _IGNORES_VALUES.fullmatch(name):
                 return func(*args, **kwargs)
+
             first, *rest = list(args) + list(kwargs.values())
             if name == "detach":
                 return bind(first.detach(), first.table_gradient)
             if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
-                first.table_gradient.storage.interpolate_toward(
-                    rest[0].table_gradient.storage, weight
-                )
-            elif name in ("normal_", "uniform_", "constant_", "zero_", "fill_"):
+                source_storage = rest[0].table_gradient.storage
+                first.table_gradient.storage.interpolate_toward(source_storage, weight)
+                return first
+            if name in _INITIALIZERS:
                 warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
-            elif _WRITES.fullmatch(name) or kwargs.get("out") is not None:
+                return first
+            if _WRITES.fullmatch(name) or kwargs.get("out") is not None:
                 raise unsupported_error(f"{name} on its parameter")
-            elif name not in ("to", "cpu", "float") or func(*args, **kwargs) is not first:
-                try:
-                    return func(
-                        *_resolve_handles(args),
-                        **{key: _resolve_handles(value) for key, value in kwargs.items()},
-                    )
-                except RuntimeError as error:
-                    raise unsupported_error(f"this {name} on its parameter ({error})") from error
-            return first
+            if name in _CONVERSIONS and func(*args, **kwargs) is first:
+                return first  # the conversion changes nothing
+
+            # Any other operation reads values, and gets a copy of the embeddings.
+            try:
+                return func(
+                    *_resolve_handles(args),
+                    **{key: _resolve_handles(value) for key, value in kwargs.items()},
+                )
+            except RuntimeError as error:
+                raise unsupported_error(f"this {name} on its parameter ({error})") from error
 
 
 def _resolve_handles(value: Any) -> Any:
     """Replace each handle with a copy of its embeddings. Adding the handle lets its hook detect a penalty."""
+    if type(value) in (list, tuple):
+        return [_resolve_handles(item) for item in value]
     if type(value) is not Handle:
-        return [_resolve_handles(item) for item in value] if type(value) in (list, tuple) else value
+        return value
+
     accumulator = value.table_gradient
     rows = accumulator.track_weight_copy(
         torch.from_numpy(accumulator.storage.state()["weights"]).to(value)

@@ -1,4 +1,7 @@
-"""Read and update a table with row hints, which save an SGD step its second hash lookup (docs/design/library.md#embeddings)."""
+"""Read and update a table with row hints, which save an SGD step its second hash lookup (docs/design/library.md#embeddings).
+
+A key's hint is the row in which a read found it. It is negative if the key had no row.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class GradientTotal(NamedTuple):
 
 
 def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
-    """Return the result of table.pull_with_hints() for contiguous keys, and each key's row hint."""
+    """Return the result of table.pull() for contiguous keys, and each key's row hint."""
     rows = table.rows
     weights = np.empty((keys.size, rows.layout.width), np.float32)
     hints = np.empty(keys.size, np.int64)
@@ -55,48 +58,59 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     width = parts[0][2].shape[1]
     size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
     buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
+
     unique = np.empty(n, np.uint64)
     first_hints = np.empty(n, np.int64)
     sums = np.empty((n, width), np.float32)
     counts = np.empty(n, np.uint32)
     outputs = unique, first_hints, sums.ravel(), counts
-    u = 0
+
+    n_unique = 0
     for keys, hints, grads in parts:
-        u = _call_without_dispatch(
-            sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs
+        n_unique = _call_without_dispatch(
+            sum_by_key, keys, hints, grads.ravel(), width, n_unique, buckets, *outputs
         )
-    return GradientTotal(unique[:u], first_hints[:u], sums[:u], counts[:u])
+    return GradientTotal(
+        unique[:n_unique], first_hints[:n_unique], sums[:n_unique], counts[:n_unique]
+    )
 
 
 def add_gradient_totals(first: GradientTotal, second: GradientTotal) -> GradientTotal:
     """Return the sum of two totals."""
+    totals = (first, second)
+    summed = sum_gradients([(total.keys, total.hints, total.grads) for total in totals])
+
+    # Add the counts by treating them as gradients of width 1.
     counts = sum_gradients(
-        [(*part[:2], part.counts[:, None].astype(np.float32)) for part in (first, second)]
+        [(total.keys, total.hints, total.counts[:, None].astype(np.float32)) for total in totals]
     )
-    return sum_gradients([first[:3], second[:3]])._replace(
-        counts=counts.grads[:, 0].astype(np.uint32)
-    )
+    return summed._replace(counts=counts.grads[:, 0].astype(np.uint32))
 
 
 def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float) -> int:
     """Step all rows, adding l2 * weights to the gradient and subtracting shrink * weights afterward."""
     if not (l2 or shrink):
         return push_with_hints(table, total)
-    at = table.rows.layout
+
+    layout = table.rows.layout
     arrays = table.rows.arrays
+
+    # Decay also applies to the rows without a gradient. They follow the others in `dense`, with a gradient of zero.
     stored = table.export().fids
     weights, hints = pull_with_hints(table, stored)
     dense = add_gradient_totals(
         total, GradientTotal(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32))
     )
     weights = pull_with_hints(table, dense.keys)[0]
-    idle = dense.hints[total.keys.size :] * at.stride + at.last_seen_at
+
+    idle = dense.hints[total.keys.size :] * layout.stride + layout.last_seen_at
     last_seen = arrays.meta[idle]
     created = push_with_hints(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
     arrays.meta[idle] = last_seen  # decay does not postpone expiry
+
     hints = pull_with_hints(table, dense.keys)[1]
-    rows = arrays.words[: table.rows.used_rows * at.stride].reshape(-1, at.stride)
-    rows[hints[hints >= 0], at.weights_at : at.state_at] -= shrink * weights[hints >= 0]
+    rows = arrays.words[: table.rows.used_rows * layout.stride].reshape(-1, layout.stride)
+    rows[hints[hints >= 0], layout.weights_at : layout.state_at] -= shrink * weights[hints >= 0]
     return created
 
 
@@ -105,20 +119,22 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
     keys, hints, grads, counts = total
     rows = table.rows
     now_s = table.clock_s
+
     if rows.policies.optimizer_kind == SGD:
         skipped = np.empty(keys.size, np.int64)
         parts = rows.reading, rows.layout, rows.policies
-        n = _call_without_dispatch(
+        n_skipped = _call_without_dispatch(
             apply_sgd_to_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped
         )
-        if not n:
+        if not n_skipped:
             table.admission.advance_clock(now_s)
             return 0
-        if n < keys.size:
-            rest = skipped[:n]
+        if n_skipped < keys.size:
+            rest = skipped[:n_skipped]
             keys = keys[rest]
             grads = grads.take(rest, 0)
             counts = counts[rest]
+
     return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
 
 

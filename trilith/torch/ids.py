@@ -26,7 +26,8 @@ class Ids(NamedTuple):
     """A batch of IDs.
 
     keys: A flat array that the caller does not share. An integer is its own key, and a string is hashed.
-    id_type: None for an empty batch. strings: The original IDs by key, if they are strings.
+    id_type: None for an empty batch.
+    strings: The original IDs by key, if they are strings.
     """
 
     keys: U64
@@ -46,24 +47,24 @@ def parse_ids(ids: Any) -> Ids:
     else:
         # NumPy would convert a list of mixed values to floats or strings, which can merge IDs.
         array = np.asarray(ids, dtype=None if hasattr(ids, "__array__") else object)
+
     if array.size == 0:
         return Ids(np.empty(0, np.uint64), array.shape, None, {})
-    if array.dtype.kind in "OUST":
+    if array.dtype.kind in "OUST":  # Python objects, or one of NumPy's string types
         values = array.reshape(-1).tolist()
         types = set(map(type, values))
         if torch.Tensor in types:  # the elements of a tensor, from list() or a loop
-            values = [
-                value.item() if torch.is_tensor(value) and not value.ndim else value
-                for value in values
-            ]
+            values = [_unwrap_scalar(value) for value in values]
             types = set(map(type, values))
         if all(issubclass(kind, (str, bytes)) for kind in types):
             return _from_strings(values, array.shape)
         array = _as_integers(values, types).reshape(array.shape)
     if array.dtype.kind not in "iu":
         raise TypeError(f"IDs must be integers or strings, not {array.dtype}")
+
     keys = array.astype(np.uint64, order="C").reshape(-1)
-    if keys.item(keys.argmax()) < 1 << 63:
+    fits_both_types = keys.item(keys.argmax()) < 1 << 63
+    if fits_both_types:
         return Ids(keys, array.shape, "integer", {})
     return Ids(keys, array.shape, "int64" if array.dtype.kind == "i" else "uint64", {})
 
@@ -80,6 +81,10 @@ def common_id_type(known: IdType | None, new: IdType | None) -> IdType | None:
     )
 
 
+def _unwrap_scalar(value: object) -> object:
+    return value.item() if isinstance(value, torch.Tensor) and not value.ndim else value
+
+
 def _from_strings(values: list[str | bytes], shape: tuple[int, ...]) -> Ids:
     strings = [v.decode("utf-8", "surrogateescape") if isinstance(v, bytes) else v for v in values]
     keys = [xxh3_64_intdigest(string.encode("utf-8", "surrogatepass")) for string in strings]
@@ -88,9 +93,9 @@ def _from_strings(values: list[str | bytes], shape: tuple[int, ...]) -> Ids:
 
 def _as_integers(values: list[Any], types: set[type]) -> np.ndarray[Any, Any]:
     if not all(issubclass(kind, (int, np.integer)) and kind is not bool for kind in types):
-        found = ", ".join(sorted(kind.__name__ for kind in types))
+        type_names = ", ".join(sorted(kind.__name__ for kind in types))
         raise TypeError(
-            f"IDs must be all integers or all strings, in lists of equal length, but got {found}; "
+            f"IDs must be all integers or all strings, in lists of equal length, but got {type_names}; "
             "replace missing IDs with padding_idx, and pass bags of different sizes with offsets"
         )
     integers = list(map(int, values))

@@ -58,6 +58,7 @@ class _TableModule(nn.Module):
             )
         if ttl_steps is not None and ttl_s is not None:
             raise SpecError("ttl_steps and ttl_s are both set; set only one of them")
+
         if seed is None:
             seed = int(torch.randint(1 << 62, (), device="cpu"))
         settings = Settings(
@@ -66,20 +67,23 @@ class _TableModule(nn.Module):
             seed=operator.index(seed),
             min_count=_require_positive_int("min_count", min_count),
             filter_size=_require_positive_int("filter_size", filter_size),
-            ttl_steps=None if ttl_steps is None else _require_positive_int("ttl_steps", ttl_steps),
-            ttl_s=None if ttl_s is None else _require_positive_int("ttl_s", ttl_s),
-            capacity_rows=None
-            if capacity_rows is None
-            else _require_positive_int("capacity_rows", capacity_rows),
+            ttl_steps=_positive_int_or_none("ttl_steps", ttl_steps),
+            ttl_s=_positive_int_or_none("ttl_s", ttl_s),
+            capacity_rows=_positive_int_or_none("capacity_rows", capacity_rows),
         )
+
         self._padding_idx = padding_idx
         self._padding = parse_ids([] if padding_idx is None else padding_idx)
         if padding_idx is not None and self._padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
-        named, own_lr = (None, None) if optimizer is None else build_optimizer(optimizer)
-        self._storage = Storage(settings, named, self._padding.id_type)
+
+        sparse_optimizer, optimizer_lr = (
+            (None, None) if optimizer is None else build_optimizer(optimizer)
+        )
+        self._storage = Storage(settings, sparse_optimizer, self._padding.id_type)
         self._accumulator = Accumulator(self._storage)
-        self.lr = own_lr if lr is None else lr
+        self.lr = optimizer_lr if lr is None else lr
+
         # The parameter through which optimizers find the table. It also holds the output's dtype and device.
         self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
         bind(self.handle, self._accumulator)
@@ -154,8 +158,10 @@ class _TableModule(nn.Module):
             raise ValueError(f"weights must have shape {shape}, not {values.shape}")
         if not np.isfinite(values).all():
             raise ValueError("weights must be finite, but contain NaN or infinity")
+
         values = values.reshape(-1, self.embedding_dim)
-        if (kept := self._non_padding_mask(parsed)) is not None:
+        kept = self._non_padding_mask(parsed)
+        if kept is not None:
             parsed = parsed._replace(keys=parsed.keys[kept])
             values = values[kept]
         self._storage.assign(parsed, values)
@@ -202,11 +208,13 @@ class _TableModule(nn.Module):
         weights, hints = hinted.pull_with_hints(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
+
         handle = self.handle
         accumulator = self._accumulator
         accumulator.check_copies_unmodified()
         if getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported_error("replacing its parameter")
+
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
         with as_plain_tensors():
             if not handle.is_cpu or handle.dtype != torch.float32:
@@ -228,13 +236,14 @@ class _TableModule(nn.Module):
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *rest: Any) -> None:
         _, _, missing_keys, _, error_msgs = rest
-        own = [prefix + key for key in STATE_KEYS]
-        others = {key: value for key, value in state_dict.items() if key not in own}
+        table_keys = [prefix + key for key in STATE_KEYS]
+        others = {key: value for key, value in state_dict.items() if key not in table_keys}
         with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
         bind(self.handle, self._accumulator)
         self._accumulator.copies = None
-        if missing := [key for key in own if key not in state_dict]:
+
+        if missing := [key for key in table_keys if key not in state_dict]:
             missing_keys.extend(missing)
             return
         try:
@@ -324,10 +333,12 @@ class EmbeddingBag(_TableModule):
         bounds = self._bag_bounds(ids.shape, offsets)
         kept = self._non_padding_mask(ids)
         rows = self._look_up(ids, kept, ids.keys.shape)
+
         positions = np.arange(ids.keys.size) if kept is None else np.flatnonzero(kept)
         if kept is not None:
             bounds = np.searchsorted(positions, bounds)
         indices = torch.from_numpy(positions).to(rows.device)
+
         weights = None
         if per_sample_weights is not None:
             weights = torch.as_tensor(per_sample_weights, dtype=rows.dtype, device=rows.device)
@@ -336,6 +347,7 @@ class EmbeddingBag(_TableModule):
                     f"per_sample_weights must have the input's shape {ids.shape}, not {tuple(weights.shape)}"
                 )
             weights = weights.reshape(-1)[indices]
+
         starts = torch.from_numpy(bounds[:-1]).to(rows.device)
         return functional.embedding_bag(
             indices, rows, starts, mode=self.mode, per_sample_weights=weights
@@ -349,13 +361,16 @@ class EmbeddingBag(_TableModule):
             raise ValueError(
                 f"the input has shape {shape}; pass two dimensions without offsets, or one with offsets"
             )
+
         bounds = offsets.numpy(force=True) if torch.is_tensor(offsets) else np.asarray(offsets)
         if bounds.ndim != 1 or (bounds.size and bounds.dtype.kind not in "iu"):
             raise TypeError("offsets must be integers in one dimension")
         bounds = bounds.astype(np.int64)
         if not self.include_last_offset:
             bounds = np.append(bounds, shape[0])
-        if not bounds.size or bounds[0] or bounds[-1] != shape[0] or (np.diff(bounds) < 0).any():
+
+        covers_input = bounds.size and bounds[0] == 0 and bounds[-1] == shape[0]
+        if not covers_input or (np.diff(bounds) < 0).any():
             end = "end at" if self.include_last_offset else "not exceed"
             raise ValueError(
                 f"offsets must start at 0, never decrease, and {end} the number of IDs, {shape[0]}"
@@ -364,6 +379,10 @@ class EmbeddingBag(_TableModule):
 
     def extra_repr(self) -> str:
         return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def _positive_int_or_none(name: str, value: int | None) -> int | None:
+    return None if value is None else _require_positive_int(name, value)
 
 
 def _require_positive_int(name: str, value: Any) -> int:

@@ -37,6 +37,7 @@ class _SparseAdam(Adam):
     """Adam without bias correction in the kernel, because SparseAdam puts it in the learning rate."""
 
     def hyperparameters(self, share: float = 1.0) -> F32:
+        # The last two values are log(beta1) and log(beta2). Minus infinity makes both corrections 1.
         return pad_hyperparameters(*Adam.hyperparameters(self, share)[:6], -math.inf, -math.inf)
 
 
@@ -48,6 +49,7 @@ def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, floa
             f"optimizer is {optimizer!r}; set it to one of {', '.join(_NAMES)}, or leave it out to "
             "follow your PyTorch optimizer"
         )
+
     built = optimizer_from_mapping(settings)
     # FTRL derives its weights from alpha, so a schedule would rescale them.
     rate = built.alpha if isinstance(built, FtrlProximal) else settings.get("learning_rate")
@@ -75,12 +77,14 @@ def matching_optimizer(
             if not group["momentum"]:
                 return Sgd(clamp_rate(lr))
             return Momentum(clamp_rate(lr), float(group["momentum"]), bool(group["nesterov"]))
+
         if isinstance(source, torch.optim.Adagrad):
             return AdaGrad(
                 clamp_rate(lr / (1 + (step - 1) * group["lr_decay"])),
                 float(group["initial_accumulator_value"]),
                 max(float(group["eps"]), SMALLEST_DENOMINATOR),
             )
+
         if isinstance(source, (torch.optim.Adam, torch.optim.AdamW, torch.optim.SparseAdam)):
             beta1, beta2 = map(float, group["betas"])
             epsilon = max(float(group["eps"]), SMALLEST_DENOMINATOR)
@@ -88,6 +92,7 @@ def matching_optimizer(
                 return Adam(clamp_rate(lr), beta1, beta2, epsilon)
             corrected = lr * math.sqrt(1 - beta2**step) / (1 - beta1**step)
             return _SparseAdam(clamp_rate(corrected), beta1, beta2, epsilon)
+
     name = " with ".join([type(source).__name__, *unsupported])
     raise SpecError(
         f"Trilith has no sparse equivalent of {name}; create the embedding with optimizer= one of "

@@ -73,7 +73,8 @@ class Settings:
 class Storage:
     """The embeddings of one module. The table's clock counts steps, or seconds if `ttl_s` is set.
 
-    optimizer: The optimizer that the module names, or None. lr: Its fixed learning rate, or None.
+    optimizer: The optimizer that the module names, or None.
+    lr: Its fixed learning rate, or None.
     steps: The number of steps since the optimizer state was created.
     """
 
@@ -121,20 +122,26 @@ class Storage:
         strings: dict[int, str],
         total: hinted.GradientTotal,
         optimizer: Optimizer,
-        *decay: float,
+        l2: float,
+        shrink: float,
     ) -> None:
         """Apply one optimizer step, then free some expired rows. Call check_capacity() first."""
         if optimizer.kind != self.table.spec.optimizer.kind:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
             self.table.set_optimizer(optimizer)
+
         table = self.table
         keys = total.keys
-        if hinted.push_with_decay(table, total, *decay) and strings:
+        created_rows = hinted.push_with_decay(table, total, l2, shrink)
+        if created_rows and strings:
             self._strings.update((key, strings[key]) for key in keys[table.contains(keys)].tolist())
         self.steps += 1
-        now = table.clock_s + (self.settings.ttl_s is None)
+
+        counts_steps = self.settings.ttl_s is None
+        now = table.clock_s + 1 if counts_steps else table.clock_s
         table.expire(now_s=now, budget_rows=_SCANNED_PER_ID * keys.size)
+
         if self.steps % _STEPS_BETWEEN_CLEANUPS == 0:
             removed = table.drain_removals()
             if self._strings:
@@ -156,15 +163,22 @@ class Storage:
         """Interpolate by ID like Tensor.lerp_(). Adopt the source's IDs and expiry, but no optimizer state."""
         if replace(source.settings, seed=self.settings.seed) != self.settings:
             raise SpecError("to average or copy two embeddings, create them with the same options")
-        self.id_type, table = common_id_type(self.id_type, source.id_type), self.table
-        own = table.export()
-        other = source.table.export()
-        keys, at = np.unique(np.concatenate([own.fids, other.fids]), return_inverse=True)
+        self.id_type = common_id_type(self.id_type, source.id_type)
+
+        table = self.table
+        rows = table.export()
+        source_rows = source.table.export()
+        keys, key_indexes = np.unique(
+            np.concatenate([rows.fids, source_rows.fids]), return_inverse=True
+        )
         weights = (1 - weight) * table.pull(keys) + weight * source.table.pull(keys)
         state = initial_state(table.spec.optimizer, weights)
         seen = np.zeros(keys.size, np.uint32)
-        state[at[: own.fids.size]] = own.state
-        np.maximum.at(seen, at, np.concatenate([own.last_seen_s, other.last_seen_s]))
+        state[key_indexes[: rows.fids.size]] = rows.state
+        np.maximum.at(
+            seen, key_indexes, np.concatenate([rows.last_seen_s, source_rows.last_seen_s])
+        )
+
         table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used_rows)
         table.drain_removals()
         live = table.contains(keys) | source.table.contains(keys)
@@ -189,6 +203,7 @@ class Storage:
         counts = self.table.admission.export()
         order = np.argsort(rows.fids)
         keys = rows.fids[order]
+
         metadata: dict[str, Any] = {
             "settings": asdict(self.settings),
             "optimizer": optimizer_settings(self.table.spec.optimizer),
@@ -200,12 +215,14 @@ class Storage:
             "has_time": self._has_time,
             "filter": None,
         }
+
         lines = np.empty((0, 0), np.uint8)
         if counts is not None:
             numbers = counts.lines.view(np.uint8).reshape(-1, _LINE_NUMBER_BYTES)
             lines = np.hstack([numbers, counts.cells])
             scalars = ("wide", "total_lines", "period", "keys", "period_start_s", "now_s")
             metadata["filter"] = {name: getattr(counts, name) for name in scalars}
+
         strings = [self._strings[key] for key in keys.tolist()] if self._strings else []
         return {
             "ids": keys.view(np.int64),
@@ -229,6 +246,7 @@ class Storage:
         same_clock = (saved.ttl_s is None) == (self.settings.ttl_s is None)
         if self.settings.ttl and not same_clock:
             raise SpecError("set ttl_s in the model if and only if it was set in the checkpoint")
+
         settings = replace(self.settings, seed=saved.seed, init_std=saved.init_std)
         table = settings.new_table(optimizer_from_mapping(metadata["optimizer"]))
         if state["ids"].dtype != np.int64:
@@ -242,6 +260,7 @@ class Storage:
             state["last_seen"].astype(np.uint32),
         )
         table.set_clock(metadata["clock"] if same_clock else 0)
+
         if metadata["filter"] is not None:
             numbers, cells = np.hsplit(state["filter"], [_LINE_NUMBER_BYTES])
             lines = numbers.copy().view(np.uint32).reshape(-1)
@@ -256,11 +275,14 @@ class Storage:
         strings = {}
         if metadata["id_type"] == "string":
             strings = dict(zip(keys.tolist(), _decode_json(state["strings"]), strict=True))
+
         self.settings = settings
         self.table = table
         self._strings = strings
-        self.id_type, self.steps = metadata["id_type"], metadata["steps"]
+        self.id_type = metadata["id_type"]
+        self.steps = metadata["steps"]
         self._has_time = metadata["has_time"]
+
         is_same_optimizer = (
             self.optimizer is None or self.optimizer.name == table.spec.update_rule_id
         )
@@ -270,12 +292,15 @@ class Storage:
         if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):
             if first_lr is None:
                 warnings.warn(f"the checkpoint sets the embedding's lr to {lr}", stacklevel=2)
-            self.lr = lr if first_lr in (None, self.first_lr) else self.lr
+                self.lr = lr
+            elif first_lr == self.first_lr:  # the same schedule
+                self.lr = lr
 
     def _reset_optimizer(self, optimizer: Optimizer) -> None:
         """Move the weights to a table with the initial state of another kind of optimizer."""
         rows = self.table.export()
         counts = self.table.admission.export()
+
         table = self.settings.new_table(optimizer)
         table.reserve_rows(rows.fids.size)
         state = initial_state(optimizer, rows.weights)
@@ -285,6 +310,7 @@ class Storage:
         table.set_clock(self.table.clock_s)
         if counts is not None:
             table.admission.apply(counts, replace=True)
+
         if self._strings:
             self._strings = {key: self._strings[key] for key in rows.fids.tolist()}
         self.table = table
