@@ -14,7 +14,7 @@ from trilith.demo.loop import stage_offsets, stage_records
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.joiner_marks import COUNTER, tally_kinds
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.fids import make_fid
+from trilith.model.fids import IDENTITY_BITS, make_fid
 from trilith.model.record_kinds import Kind, is_kind
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -65,24 +65,27 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or manifest.skips:
         return None
+
     [shard] = restore_shards(location, manifest, plan.shards, shards=1)
     named = {feature.name: feature for feature in features.fid_features}
     past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
     live = _read_live(folder, stage_offsets(manifest.positions, "live"))
-    users = np.concatenate([past_users, live[Kind.JOINED][:, 0]])
-    items, views = np.unique(
-        np.concatenate([past_items, live[Kind.VIEW][:, 1]]), return_counts=True
-    )
+    live_users, shown, clicks = live[Kind.JOINED].T
+    _, viewed, _ = live[Kind.VIEW].T
+    users = np.concatenate([past_users, live_users])
+    items, views = np.unique(np.concatenate([past_items, viewed]), return_counts=True)
+
     slot = named["item"].slot
     rows = shard.table(features.statistics.table).export()
-    of_items = rows.fids >> np.uint64(48) == slot
+    of_items = rows.fids >> np.uint64(IDENTITY_BITS) == slot
+    # Take each item's views in the longest window, which covers the whole demo.
     counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
     differences = Counter(dict(zip(rows.fids[of_items].tolist(), counted.tolist(), strict=True)))
     differences.subtract(
         {make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)}
     )
-    waiting = len(live[Kind.VIEW]) - len(live[Kind.JOINED])
-    _, shown, clicks = live[Kind.JOINED].T
+
+    waiting = len(viewed) - len(shown)
     is_new = ~np.isin(shown, past_items)
     return Audit(
         examples_logged=len(users),
@@ -109,14 +112,13 @@ def _read_live(folder: Path, ends: dict[str, int]) -> dict[Kind, I64]:
     Each array is int64[n, 3], with the columns user, item and click.
     """
     names = ("user", "item", "click")
-    found = {kind: [np.empty((0, len(names)), np.int64)] for kind in (Kind.JOINED, Kind.VIEW)}
+    by_kind = {kind: [np.empty((0, len(names)), np.int64)] for kind in (Kind.JOINED, Kind.VIEW)}
     source = LogSource(folder / "events" / "examples", [*names, COUNTER], follow=False)
     for partition, end in ends.items():
         for chunk in source.read(partition, 0):
-            for kind, parts in found.items():
-                if (
-                    rows := (chunk.offsets < end) & is_kind(tally_kinds(chunk.columns), kind)
-                ).any():
+            for kind, parts in by_kind.items():
+                rows = (chunk.offsets < end) & is_kind(tally_kinds(chunk.columns), kind)
+                if rows.any():
                     columns = [parse_numbers(chunk.columns.column(name)).values for name in names]
                     parts.append(np.nan_to_num(np.stack(columns, 1)[rows]).astype(np.int64))
-    return {kind: np.concatenate(parts) for kind, parts in found.items()}
+    return {kind: np.concatenate(parts) for kind, parts in by_kind.items()}

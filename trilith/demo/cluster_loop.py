@@ -50,6 +50,7 @@ class ClusterLoop(Client):
         poll = run.monitor(started, lambda _: started.set(), hold=True)
         if poll is None or poll.progress is None:
             raise RunError("the demo's job was stopped before it started")
+
         super().__init__(poll.serving, poll.events, timeout_s=10.0)
         self.progress = poll.progress
         self._admin_address = poll.admin
@@ -78,7 +79,9 @@ class ClusterLoop(Client):
     def raise_if_failed(self) -> None:
         if self._monitor.done():
             poll = self._monitor.result()
-            raise (poll.failure if poll else None) or RunError("the demo's job has stopped")
+            if poll is not None and poll.failure is not None:
+                raise poll.failure
+            raise RunError("the demo's job has stopped")
 
     def sync_state(self, replica: int) -> SyncState:
         state: SyncState = self._call(f"replica-{replica}", "sync_state")

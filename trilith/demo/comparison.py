@@ -51,16 +51,16 @@ class Comparison:
 
     def observe(self, records: MicroBatch, batch: Batch, probabilities: F32) -> None:
         """Score a live batch. Row i of `records` and of `batch` is the same example."""
-        if (
-            batch.labels is None
-            or current_stream_stage(dict.fromkeys(records.partitions, 0)) == "history"
-        ):
+        stage = current_stream_stage(dict.fromkeys(records.partitions, 0))
+        if batch.labels is None or stage == "history":
             return
+
         number = int(self._clock.monotonic_s() - self._started_s)
         if not self.seconds or self.seconds[-1].at_s < number + 1:
             self.seconds.append(
                 SecondMetrics(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
             )
+
         users, items, positions = (
             parse_numbers(records.columns.column(name)).values.astype(np.int64)
             for name in ("user", "item", "position")
@@ -78,10 +78,10 @@ class Comparison:
         """Return the metrics over the most recent quarter of the examples, rounded up to whole seconds."""
         wanted = sum(second.example_count for second in self.seconds) / 4
         first = len(self.seconds)
-        found = 0
-        while first > 0 and found < wanted:
+        covered = 0
+        while first > 0 and covered < wanted:
             first -= 1
-            found += self.seconds[first].example_count
+            covered += self.seconds[first].example_count
         return merge_seconds(self.seconds[first:])
 
 

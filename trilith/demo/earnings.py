@@ -31,14 +31,18 @@ def compute_earnings(
     """Score each ranking with the true click probabilities. `frozen` is the model from before the visits."""
     if frozen is None or not visits:
         return None
+
+    # `items`, `scores` and `truth` have one value per visit and candidate. A slate holds indexes of candidates.
     at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
     attention = taste.notice_probability(np.arange(shown.shape[1]))
+
     requests = np.repeat(np.arange(len(users)), items.shape[1])
     # Freeze the copy's event time too, or its statistics would decay to values that it never trained on.
     others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[0])}
     scores = frozen.predict(
         taste.user_features(users[requests]) | taste.item_features(items.ravel()) | others
     )
+
     truth = taste.probability(users[:, None], items, times_us[:, None])
     slates = {
         "live": shown,

@@ -24,7 +24,8 @@ STALENESS_BAR_S = 2.0
 # The least gain over the frozen copy that shows live training. The check needs enough live examples, and
 # enough seconds for the site's items and their popularity to change.
 GAIN_BAR = 0.04
-_LEAST_EXAMPLES, _LEAST_LIVE_S = 4_000, 12.0
+_LEAST_EXAMPLES = 4_000
+_LEAST_LIVE_S = 12.0
 
 
 def headline(summary: Mapping[str, Number]) -> Verdict:
@@ -84,6 +85,7 @@ def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
     random = summary["random_clicks_per_request"]
     if not (live and random):
         return _not_measured(name)
+
     value = f"{live:.2f}"
     note = f"{live / random - 1:+.0%} against random ranking."
     examples = (summary["examples"] or 0) - (summary["history_events"] or 0)

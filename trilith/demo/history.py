@@ -26,10 +26,13 @@ _COLUMN_TYPES: dict[str, pa.DataType] = {
     "price": pa.float32(),
 }
 _SCHEMA = pa.schema(_COLUMN_TYPES)
-_DAYS, _DAY_US = 7, 86_400 * 10**6
+_DAYS = 7
+_DAY_US = 86_400 * 10**6
 # Of every _GROUP impressions, _NEW are of a new visitor, _RETURNING of one who comes back once, and the rest
 # of regular users. A visitor returns after this share of the history, which is an hour.
-_GROUP, _NEW, _RETURNING = 20, 11, 8
+_GROUP = 20
+_NEW = 11
+_RETURNING = 8
 _RETURN_AFTER = 1 / (24 * _DAYS)
 _CHUNK_ROWS = 16_384
 # A fixed date, 2025-01-13, so that every run has the same history and the same new items.
@@ -66,6 +69,8 @@ def _simulate_chunk(history: History, taste: ClickModel, first: int) -> pa.Recor
     rng = np.random.default_rng([taste.seed, first])
     offsets = np.arange(first, min(first + _CHUNK_ROWS, history.events))
     at_us = history.end_us - (history.events - offsets) * (_DAYS * _DAY_US // history.events)
+
+    # New visitors are numbered from USERS on. A returning visitor was new in the group `earlier`.
     group, place = np.divmod(offsets, _GROUP)
     earlier = group - round(history.events * _RETURN_AFTER / _GROUP)
     users = np.select(
@@ -73,10 +78,12 @@ def _simulate_chunk(history: History, taste: ClickModel, first: int) -> pa.Recor
         [USERS + group * _NEW + place, USERS + earlier * _NEW + place - _NEW],
         regular_users(rng, at_us),
     )
+
     items = taste.item_at(rng.integers(PLACES, size=len(offsets)), at_us)
     positions = rng.integers(SHOWN, size=len(offsets))
     liked = taste.probability(users, items, at_us) * taste.notice_probability(positions)
     clicks = (rng.uniform(size=len(offsets)) < liked).astype(np.int8)
+
     shown: dict[str, Any] = {"event_ts_us": at_us, "position": positions, "click": clicks}
     columns = shown | taste.user_features(users) | taste.item_features(items)
     return pa.RecordBatch.from_pydict(columns, schema=_SCHEMA)

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
 
 # Large batches train faster, but a short history must still give the model enough steps.
-_LARGEST_BATCH, _LEAST_BATCHES = 16_384, 50
+_LARGEST_BATCH = 16_384
+_LEAST_BATCHES = 50
 
 JOB_TEXT = """\
 job: demo

@@ -30,11 +30,11 @@ class DemoLoop(Loop):
 
     def applied_records(self, stage: Stage) -> int:
         """Return the number of a stage's records that the shard has applied, or 0 while it is down."""
-        led = self._run.coordinator.job.leaders.leader_of(0)
-        if led is None or not led.is_up:
+        leader = self._run.coordinator.job.leaders.leader_of(0)
+        if leader is None or not leader.is_up:
             return 0
         try:
-            return stage_records(led.instance.port.hello().positions, stage)
+            return stage_records(leader.instance.port.hello().positions, stage)
         except PsError:
             return 0
 
@@ -64,5 +64,11 @@ def stage_records(positions: Positions, stage: Stage) -> int:
 
 def stage_offsets(positions: Positions, stage: Stage) -> dict[str, int]:
     """Return the offsets of a stage's partitions, by their names in the stage's source."""
-    named = ((parse_stage_partition(name), offset) for name, offset in positions.items())
-    return {parsed[2]: offset for parsed, offset in named if parsed and parsed[0] == stage}
+    offsets = {}
+    for name, offset in positions.items():
+        parsed = parse_stage_partition(name)
+        if parsed is not None:
+            partition_stage, _, source_name = parsed
+            if partition_stage == stage:
+                offsets[source_name] = offset
+    return offsets

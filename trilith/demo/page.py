@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.demo.summary import Number
 
 
-def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> Page:
+def demo_page(result: DemoResult, summary: Mapping[str, Number], machine: str) -> Page:
     """Build the report of a demo run. `machine` briefly describes the hardware."""
     steps = tuple((f"{name} – {purpose}",) for name, purpose in NEXT_STEPS)
     return Page(
@@ -30,11 +30,11 @@ def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> 
         ),
         verdict=headline(summary),
         tiles=finding_tiles(summary),
-        plots=demo_plots(seen),
+        plots=demo_plots(result),
         tables=(DataTable("What to try next", "", ("",), steps),),
         metrics=(),
         sources=(
-            ("The job file", CLUSTER_JOB_TEXT if seen.on_cluster else JOB_TEXT),
+            ("The job file", CLUSTER_JOB_TEXT if result.on_cluster else JOB_TEXT),
             ("summary.json", json.dumps(summary, indent=2)),
         ),
     )

@@ -23,52 +23,55 @@ if TYPE_CHECKING:
 _EARNINGS_POINTS = 12
 
 
-def demo_plots(seen: DemoResult) -> tuple[Plot, ...]:
+def demo_plots(result: DemoResult) -> tuple[Plot, ...]:
     """Return the plots of the phases that the run has reached, in display order."""
-    history = (_catch_up_plot(seen), _embeddings_plot(seen))
-    if seen.earnings is None:
+    history = (_catch_up_plot(result), _embeddings_plot(result))
+    if result.earnings is None:
         return history
-    live = (*history, _earnings_plot(seen.earnings), _sync_plot(seen), _staleness_plot(seen))
-    return live if seen.outage is None else (*live, _recovery_plot(seen, seen.outage))
+    live = (*history, _earnings_plot(result.earnings), _sync_plot(result), _staleness_plot(result))
+    return live if result.outage is None else (*live, _recovery_plot(result, result.outage))
 
 
-def _catch_up_plot(seen: DemoResult) -> Plot:
-    times = [progress.elapsed_s for progress in seen.progress]
+def _catch_up_plot(result: DemoResult) -> Plot:
+    times = [progress.elapsed_s for progress in result.progress]
     return _plot(
         "1. It catches up on the history",
         "The job trains on the past week at full speed, and then goes live.",
         "examples",
-        (Series("examples trained on", times, [p.examples for p in seen.progress], 0),),
-        _live_band(seen),
+        (Series("examples trained on", times, [p.examples for p in result.progress], 0),),
+        _live_band(result),
     )
 
 
-def _embeddings_plot(seen: DemoResult) -> Plot:
-    times = [progress.elapsed_s for progress in seen.progress]
+def _embeddings_plot(result: DemoResult) -> Plot:
+    times = [progress.elapsed_s for progress in result.progress]
     lines = [
-        Series("embeddings held", times, [p.rows for p in seen.progress], 0),
-        Series("expired", times, [p.rows_expired for p in seen.progress], 1),
+        Series("embeddings held", times, [p.rows for p in result.progress], 0),
+        Series("expired", times, [p.rows_expired for p in result.progress], 1),
     ]
-    if seen.audit is not None:
-        users = np.searchsorted(seen.audit.user_arrivals, [p.examples for p in seen.progress])
+    if result.audit is not None:
+        users = np.searchsorted(result.audit.user_arrivals, [p.examples for p in result.progress])
         lines.append(Series("user IDs seen", times, users.tolist(), 2, dashed=True))
+
     return _plot(
         "2. Only recurring IDs get embeddings",
         "A user gets one at the second impression. After six idle days it expires, and a gradual sweep frees it.",
         "count",
         tuple(lines),
-        _live_band(seen),
+        _live_band(result),
     )
 
 
-def _earnings_plot(found: Earnings) -> Plot:
+def _earnings_plot(earnings: Earnings) -> Plot:
     def means(values: F64) -> list[float]:
         parts = np.array_split(values, min(len(values), _EARNINGS_POINTS))
         return [float(part.mean()) for part in parts]
 
     names = ("live model", "frozen copy", "random ranking", "oracle")
     lines = tuple(
-        Series(name, means(found.at_s), means(found.clicks[kind]), color, dashed=kind != "live")
+        Series(
+            name, means(earnings.at_s), means(earnings.clicks[kind]), color, dashed=kind != "live"
+        )
         for color, (kind, name) in enumerate(zip(RANKINGS, names, strict=True))
     )
     return Plot.from_chart(
@@ -79,14 +82,15 @@ def _earnings_plot(found: Earnings) -> Plot:
     )
 
 
-def _sync_plot(seen: DemoResult) -> Plot:
+def _sync_plot(result: DemoResult) -> Plot:
     # A logarithmic axis cannot show an empty sync or model.
-    steps = [(old, new) for old, new in pairwise(seen.syncs) if new.totals.rows > old.totals.rows]
+    steps = [(old, new) for old, new in pairwise(result.syncs) if new.totals.rows > old.totals.rows]
     rows = [
         (new.totals.rows - old.totals.rows) / (new.totals.updates - old.totals.updates)
         for old, new in steps
     ]
-    held = {progress.elapsed_s: progress.rows for progress in seen.progress if progress.rows}
+    held = {progress.elapsed_s: progress.rows for progress in result.progress if progress.rows}
+
     lines = (
         Series("rows per sync", [new.at_s for _, new in steps], rows, 0),
         Series("rows in the model", list(held), list(held.values()), 1, dashed=True),
@@ -96,19 +100,21 @@ def _sync_plot(seen: DemoResult) -> Plot:
         "Its size follows the traffic, and not the model. The replicas reload all rows only after the "
         "shard is killed, which is not shown.",
         LineChart(
-            "Sync", SINCE_START, "rows (log scale)", lines, bands=_live_band(seen), y_is_log=True
+            "Sync", SINCE_START, "rows (log scale)", lines, bands=_live_band(result), y_is_log=True
         ),
     )
 
 
-def _staleness_plot(seen: DemoResult) -> Plot:
+def _staleness_plot(result: DemoResult) -> Plot:
     points: dict[float, float | None] = {
-        sync.at_s: sync.staleness_s for sync in seen.live_syncs() if sync.staleness_s is not None
+        sync.at_s: sync.staleness_s for sync in result.live_syncs() if sync.staleness_s is not None
     }
     bands: tuple[ShadedBand, ...] = ()
-    if (outage := seen.outage) is not None:
+    outage = result.outage
+    if outage is not None:
         points[outage.recovered_s] = None  # leaves a gap in the line
         bands = (ShadedBand(outage.killed_s, outage.synced_s, "recovery"),)
+
     line = Series("staleness", sorted(points), [points[at_s] for at_s in sorted(points)], 0)
     return Plot.from_chart(
         "5. Updates reach the replicas quickly",
@@ -127,11 +133,13 @@ def _staleness_plot(seen: DemoResult) -> Plot:
     )
 
 
-def _recovery_plot(seen: DemoResult, outage: Outage) -> Plot:
-    live = [progress for progress in seen.progress if progress.elapsed_s >= (seen.live_s or 0.0)]
+def _recovery_plot(result: DemoResult, outage: Outage) -> Plot:
+    live = [
+        progress for progress in result.progress if progress.elapsed_s >= (result.live_s or 0.0)
+    ]
     times = [progress.elapsed_s for progress in live]
-    responses = np.searchsorted([response.at_s for response in seen.answers], times)
-    trained = [max(0, progress.examples - seen.history_events) for progress in live]
+    responses = np.searchsorted([response.at_s for response in result.answers], times)
+    trained = [max(0, progress.examples - result.history_events) for progress in live]
     return _plot(
         "6. It survives a killed shard",
         "The replicas keep serving while training pauses. A new shard loads the last checkpoint, and training "
@@ -152,7 +160,7 @@ def _plot(
     return Plot.from_chart(title, caption, chart)
 
 
-def _live_band(seen: DemoResult) -> tuple[ShadedBand, ...]:
-    if seen.live_s is None or not seen.progress:
+def _live_band(result: DemoResult) -> tuple[ShadedBand, ...]:
+    if result.live_s is None or not result.progress:
         return ()
-    return (ShadedBand(seen.live_s, seen.progress[-1].elapsed_s, "live"),)
+    return (ShadedBand(result.live_s, result.progress[-1].elapsed_s, "live"),)

@@ -38,7 +38,8 @@ SPEED = 360.0
 # Below 30 visits a second, the site's time slows down too. Otherwise items would retire before anyone had seen them.
 _LONGEST_STEP_S = 1 / 30
 # How long a new shard server takes to start, and how long after a checkpoint the old one is killed.
-_DOWN_S, _UNSAVED_S = 1.0, 0.75
+_DOWN_S = 1.0
+_UNSAVED_S = 0.75
 # Each step takes a few seconds at most, so only a stalled job reaches this limit.
 _STEP_TIMEOUT_S = 120.0
 
@@ -94,14 +95,14 @@ class DemoResult:
 
     def live_syncs(self, *, with_outage: bool = True) -> list[Sync]:
         """Return the syncs since the site went live, optionally without those that the outage delayed."""
-        outage = None if with_outage else self.outage
-        return [
-            sync
-            for sync in self.syncs
-            if self.live_s is not None
-            and sync.at_s > self.live_s
-            and not (outage and outage.killed_s < sync.at_s <= outage.synced_s)
-        ]
+        if self.live_s is None:
+            return []
+
+        syncs = [sync for sync in self.syncs if sync.at_s > self.live_s]
+        outage = self.outage
+        if with_outage or outage is None:
+            return syncs
+        return [sync for sync in syncs if not outage.killed_s < sync.at_s <= outage.synced_s]
 
 
 class _StoppedError(Exception):
@@ -151,6 +152,7 @@ class Demo:
             plan.serve.replicas,
             on_cluster=cluster is not None,
         )
+
         self._on_phase("Catch up on the history")
         with self._open_loop(plan, cluster) as self._loop:
             self._began_s = self._clock.monotonic_s()
@@ -171,8 +173,11 @@ class Demo:
                     self._serve(site, seconds)
             finally:
                 site.stop()
-        result.answers, result.errors = site.answers, dict(site.errors)
-        result.shown, result.clicks = site.shown, site.clicks
+
+        result.answers = site.answers
+        result.errors = dict(site.errors)
+        result.shown = site.shown
+        result.clicks = site.clicks
         result.audit = audit_checkpoint(plan, folder)
         result.earnings = compute_earnings(site.visits, self._taste, frozen)
         return result
@@ -196,7 +201,8 @@ class Demo:
         return [self._loop.sync_state(n).version.shards[0] for n in range(self._result.replicas)]
 
     def _catch_up(self) -> None:
-        loop, events = self._loop, self._history.events
+        loop = self._loop
+        events = self._history.events
 
         def wait_for_more_than(applied: int) -> None:
             self._wait_until(lambda: loop.applied_records("history") > applied, "training")
@@ -204,6 +210,7 @@ class Demo:
         while (applied := loop.applied_records("history")) < events:
             wait_for_more_than(applied)
         self._result.caught_up_s = self._now_s()
+
         self._wait_until(lambda: loop.saved_records("history") >= events, "a checkpoint")
         epoch = loop.progress.saved_epoch or 0
         self._wait_until(lambda: all(v.epoch >= epoch for v in self._served()), "a sync")
@@ -214,6 +221,7 @@ class Demo:
         self._on_phase("Go live: serve the site, train on its clicks, and add its new items")
         for line in loop.instructions():
             self._notify(AddressMessage(line))
+
         self._result.history_rows = loop.progress.rows
         self._result.live_s = live_s = self._now_s()
         site.start(live_s)
@@ -222,6 +230,7 @@ class Demo:
             lambda: loop.progress.examples > self._history.events, "the first live examples"
         )
         self._result.outage = self._kill_shard(site, min(_DOWN_S, 0.1 * seconds))
+
         # The comparison with the frozen copy needs enough visits, however slowly they are served.
         enough_s = site.elapsed_s + min(0.15 * seconds, 5.0)
         self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
@@ -236,21 +245,26 @@ class Demo:
         self._wait_until(
             lambda: loop.applied_records("live") > loop.saved_records("live"), "new examples"
         )
+
         self._on_phase("Kill the shard, while the replicas keep serving")
-        old = max(version.generation for version in self._served())
+        old_generation = max(version.generation for version in self._served())
         killed_s = self._now_s()
-        had = loop.kill_shard()
+        applied = loop.kill_shard()
         try:
             self._wait_s(down_s)
             # No checkpoint can be taken while the shard is down.
-            lost = max(0, had - loop.saved_records("live"))
+            lost = max(0, applied - loop.saved_records("live"))
         finally:
             loop.restart_shard()  # even after Ctrl-C, because the job needs it to stop gracefully
-        self._wait_until(lambda: loop.applied_records("live") >= had, "the shard's recovery")
+
+        self._wait_until(lambda: loop.applied_records("live") >= applied, "the shard's recovery")
         recovered_s = self._now_s()
         shown = site.shown
         self._wait_until(lambda: loop.applied_records("live") >= shown, "the outage's examples")
-        self._wait_until(lambda: all(v.generation > old for v in self._served()), "the replicas")
+
+        self._wait_until(
+            lambda: all(v.generation > old_generation for v in self._served()), "the replicas"
+        )
         reloaded_us = self._clock.now_us()
         self._wait_until(lambda: all(v.sealed_us > reloaded_us for v in self._served()), "a sync")
         self._record_sync()

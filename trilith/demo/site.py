@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
 # The numbers of items that a visit scores, and that the visitor sees.
-_CANDIDATES, SHOWN = 50, 25
+_CANDIDATES = 50
+SHOWN = 25
 # The size limit of the evenly spaced sample of visits that the site keeps.
 _MOST_VISITS = 1_500
 # Splitmix64's step, 2^64 over the golden ratio.
@@ -33,8 +34,11 @@ _GOLDEN = 0x9E3779B97F4A7C15
 # Item ID = catalog position + _GENERATION * the number of earlier items in that position.
 _GENERATION = 1_000
 # The numbers of regular users, and of items on offer at any time.
-USERS, PLACES = 500, 60
-_SEGMENTS, _CATEGORIES, _DEVICES = 4, 8, 3
+USERS = 500
+PLACES = 60
+_SEGMENTS = 4
+_CATEGORIES = 8
+_DEVICES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,10 +159,11 @@ class Site:
         """
         self.answers: list[TimedResponse] = []
         self.visits: list[Visit] = []
-        self._stride = 1
+        self._stride = 1  # `visits` has every nth visit
         self.errors: Counter[str] = Counter()
         self.shown = self.clicks = 0
         self.elapsed_s = 0.0
+
         self._longest_step_s = longest_step_s
         self._client = client
         self._clock = clock
@@ -171,6 +176,7 @@ class Site:
         self._began_us = start_us
         self._start_at_s = 0.0
         self._began_s = clock.monotonic_s()
+
         # A heap of future clicks: (time, request ID, item).
         self._coming: list[tuple[int, str, int]] = []
         self._stop = threading.Event()
@@ -178,7 +184,8 @@ class Site:
 
     def start(self, at_s: float = 0.0) -> None:
         """Start sending visitors, `at_s` seconds into the run."""
-        self._start_at_s, self._began_s = at_s, self._clock.monotonic_s()
+        self._start_at_s = at_s
+        self._began_s = self._clock.monotonic_s()
         self._thread.start()
 
     def stop(self) -> None:
@@ -199,6 +206,7 @@ class Site:
             now_us = self._began_us + round(self.elapsed_s * self._speed * 1e6)
             # On a busy machine, the demo may end late. The server rejects events from the future.
             now_us = min(now_us, self._clock.now_us())
+
             try:
                 self._simulate_visit(now_us)
                 self._send_due_clicks(now_us)
@@ -213,17 +221,21 @@ class Site:
         columns = self._taste.item_features(items)
         rows = zip(*(column.tolist() for column in columns.values()), strict=True)
         requested = [dict(zip(columns, row, strict=True)) for row in rows]
+
         began_s = self._clock.monotonic_s()
         response = self._client.predict(context, requested, places=SHOWN, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
         at_s = self._start_at_s + ended_s - self._began_s
         self.answers.append(TimedResponse(at_s, (ended_s - began_s) * 1e3))
+
         assert response.slate is not None  # noqa: S101  # the request has places
         shown = response.slate.candidates
         if len(self.answers) % self._stride == 0:
             self.visits.append(Visit(at_s, now_us, context["user"], items, shown))
         if len(self.visits) == _MOST_VISITS:
-            self.visits, self._stride = self.visits[1::2], 2 * self._stride
+            self.visits = self.visits[1::2]
+            self._stride *= 2
+
         best = items[shown]
         liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
         liked *= self._taste.notice_probability(np.arange(len(best)))

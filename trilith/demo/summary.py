@@ -18,25 +18,26 @@ if TYPE_CHECKING:
 Number = int | float | None
 
 
-def summarize(seen: DemoResult) -> dict[str, Number]:
+def summarize(result: DemoResult) -> dict[str, Number]:
     """Return the metrics of a run. A value is None if there was nothing to measure.
 
     Quality and staleness cover the live traffic. The counts of examples and rows include the history.
     """
-    final = seen.progress[-1] if seen.progress else RunProgress()
-    totals = seen.comparison.totals()
+    final = result.progress[-1] if result.progress else RunProgress()
+    totals = result.comparison.totals()
     model = totals.model.totals()
     oracle = totals.oracle.totals()
-    quarter = seen.comparison.last_quarter_metrics()
+    quarter = result.comparison.last_quarter_metrics()
     late = quarter.model.totals()
     late_oracle = quarter.oracle.totals()
     gap = None if late_oracle.auc is None or late.auc is None else late_oracle.auc - late.auc
-    latencies = [response.latency_ms for response in seen.answers]
-    errors = sum(seen.errors.values())
+    latencies = [response.latency_ms for response in result.answers]
+    errors = sum(result.errors.values())
+
     return {
         "examples": final.examples,
-        "shown": seen.shown,
-        "clicks": seen.clicks,
+        "shown": result.shown,
+        "clicks": result.clicks,
         "examples_per_s": final.examples / max(final.elapsed_s, 1e-9),
         "auc": model.auc,
         "oracle_auc": oracle.auc,
@@ -47,54 +48,58 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "oracle_log_loss": oracle.log_loss,
         "normalized_entropy": model.normalized_entropy,
         "calibration": model.calibration,
-        "staleness_p50_s": _staleness(seen.live_syncs(), 50),
-        "staleness_p99_s": _staleness(seen.live_syncs(), 99),
-        "steady_staleness_p99_s": _staleness(seen.live_syncs(with_outage=False), 99),
+        "staleness_p50_s": _staleness(result.live_syncs(), 50),
+        "staleness_p99_s": _staleness(result.live_syncs(), 99),
+        "steady_staleness_p99_s": _staleness(result.live_syncs(with_outage=False), 99),
         "rows": final.rows,
         "rows_admitted": final.rows_admitted,
         "rows_expired": final.rows_expired,
-        "predict_requests": len(seen.answers) + errors,
+        "predict_requests": len(result.answers) + errors,
         "predict_p50_ms": _percentile(latencies, 50),
         "predict_p99_ms": _percentile(latencies, 99),
         "predict_errors": errors,
-        "replicas": seen.replicas,
+        "replicas": result.replicas,
         "epochs": final.epoch,
         "quarantined": sum(final.quarantined.values()),
         "batches_dropped": final.batches_dropped,
         "elapsed_s": final.elapsed_s,
-        "history_events": seen.history_events,
-        "history_s": seen.caught_up_s,
-        "history_rows": seen.history_rows,
-        **_earnings_metrics(seen),
-        "final_gain_over_frozen": _final_gain(seen),
-        **_sync_metrics(seen),
-        **_outage_metrics(seen),
-        **_audit_metrics(seen),
+        "history_events": result.history_events,
+        "history_s": result.caught_up_s,
+        "history_rows": result.history_rows,
+        **_earnings_metrics(result),
+        "final_gain_over_frozen": _final_gain(result),
+        **_sync_metrics(result),
+        **_outage_metrics(result),
+        **_audit_metrics(result),
     }
 
 
-def _earnings_metrics(seen: DemoResult) -> dict[str, Number]:
-    found = seen.earnings
-    return {"frozen_at_s": seen.live_s if found else None} | {
-        f"{name}_clicks_per_request": float(found.clicks[name].mean()) if found else None
-        for name in RANKINGS
-    }
+def _earnings_metrics(result: DemoResult) -> dict[str, Number]:
+    earnings = result.earnings
+    metrics: dict[str, Number] = {"frozen_at_s": result.live_s if earnings else None}
+    for name in RANKINGS:
+        mean_clicks = float(earnings.clicks[name].mean()) if earnings else None
+        metrics[f"{name}_clicks_per_request"] = mean_clicks
+    return metrics
 
 
-def _final_gain(seen: DemoResult) -> float | None:
+def _final_gain(result: DemoResult) -> float | None:
     """Return the share of clicks gained over the frozen copy, once the replicas were up to date again."""
-    found = seen.earnings
-    outage = seen.outage
-    if found is None or outage is None or not (late := found.at_s > outage.synced_s).any():
+    if result.earnings is None or result.outage is None:
         return None
-    return float(found.clicks["live"][late].sum() / found.clicks["frozen"][late].sum() - 1)
+    is_late = result.earnings.at_s > result.outage.synced_s
+    if not is_late.any():
+        return None
+
+    clicks = result.earnings.clicks
+    return float(clicks["live"][is_late].sum() / clicks["frozen"][is_late].sum() - 1)
 
 
-def _sync_metrics(seen: DemoResult) -> dict[str, Number]:
-    totals = [SyncTotals(), *(sync.totals for sync in seen.syncs)]
+def _sync_metrics(result: DemoResult) -> dict[str, Number]:
+    totals = [SyncTotals(), *(sync.totals for sync in result.syncs)]
     last = totals[-1]
     metrics = dict[str, Number]()
-    for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(seen.live_syncs())])):
+    for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(result.live_syncs())])):
         count = metrics[f"{prefix}syncs"] = last.updates - first.updates
         rows = last.rows - first.rows
         size = last.size_bytes - first.size_bytes
@@ -103,29 +108,29 @@ def _sync_metrics(seen: DemoResult) -> dict[str, Number]:
     return metrics
 
 
-def _outage_metrics(seen: DemoResult) -> dict[str, Number]:
-    outage = seen.outage
+def _outage_metrics(result: DemoResult) -> dict[str, Number]:
+    outage = result.outage
     if outage is None:
         return dict.fromkeys(("outage_s", "outage_requests", "records_replayed"))
     return {
         "outage_s": outage.recovered_s - outage.killed_s,
         "outage_requests": sum(
-            outage.killed_s <= response.at_s <= outage.recovered_s for response in seen.answers
+            outage.killed_s <= response.at_s <= outage.recovered_s for response in result.answers
         ),
         "records_replayed": outage.lost_records,
     }
 
 
-def _audit_metrics(seen: DemoResult) -> dict[str, Number]:
-    found = seen.audit
+def _audit_metrics(result: DemoResult) -> dict[str, Number]:
+    audit = result.audit
     return {
-        "user_ids_seen": None if found is None else len(found.user_arrivals),
-        "user_rows_admitted": None if found is None else found.users_admitted,
-        "examples_logged": None if found is None else found.examples_logged,
-        "examples_applied": None if found is None else found.examples_applied,
-        "views_miscounted": None if found is None else found.views_miscounted,
-        "new_items": None if found is None else found.new_items,
-        "new_item_click_share": None if found is None else found.new_item_clicks,
+        "user_ids_seen": None if audit is None else len(audit.user_arrivals),
+        "user_rows_admitted": None if audit is None else audit.users_admitted,
+        "examples_logged": None if audit is None else audit.examples_logged,
+        "examples_applied": None if audit is None else audit.examples_applied,
+        "views_miscounted": None if audit is None else audit.views_miscounted,
+        "new_items": None if audit is None else audit.new_items,
+        "new_item_click_share": None if audit is None else audit.new_item_clicks,
     }
 
 
