@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from trilith.model.recommender.value_lists import (
     LATEST_ITEMS,
     LIKED_VALUES,
     SPANS,
+    ItemValues,
     ValueSource,
     history_weights,
 )
@@ -41,10 +42,18 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
     from trilith.ps.messages import StateUpdate
 
-    # The first arguments of write_liked_lists().
-    _Histories = tuple[I64, I64, I64, F32, I64, F64]
-
 _NO_ROWS = np.empty((0, 1), np.float32)
+
+
+class _Histories(NamedTuple):
+    """The latest h items of r users. These are the first arguments of both kernels of SharedAttributes."""
+
+    values: I64  # with `offsets`, the AttributeValues of the distinct items
+    offsets: I64
+    places: I64  # [r, h]: indices of the distinct items, or -1
+    weights: F32  # [spans, r, h]
+    scratch_keys: I64
+    scratch_tastes: F64
 
 
 class AttributeReader:
@@ -54,6 +63,8 @@ class AttributeReader:
         self.attributes = [attribute for attribute in state.attributes if attribute.span is None]
         self.salts = np.array([attribute.salt for attribute in self.attributes], np.int64)
         self._has_many = np.array([attribute.has_many for attribute in self.attributes], np.bool_)
+
+        # An item's identity XOR an attribute's mask is the key of that attribute's row.
         tables = {Attributes.table: ~self._has_many, AttributeLists.table: self._has_many}
         self._masks = {
             table: state.item_fids(self.salts[used, None])
@@ -62,14 +73,16 @@ class AttributeReader:
         }
 
     def read(self, items: I64, pull: Pull) -> AttributeValues:
-        """Return the sorted values of some identities."""
+        """Return the sorted attribute values of some items, given as identities."""
         offsets = np.zeros(len(self.attributes) * len(items) + 1, np.int64)
         if not self.attributes:
             return AttributeValues(offsets[:0], offsets)
+
         ids = items.view(np.uint64)
         rows = pull({table: (ids ^ masks).ravel() for table, masks in self._masks.items()})
         singles = rows.get(Attributes.table, _NO_ROWS).view(np.uint32)
         lists = rows.get(AttributeLists.table, _NO_ROWS).view(np.uint32)
+
         values = np.empty(len(singles) + lists.size // 2, np.int64)
         kernels.decode_values(singles, lists, self._has_many, MISSING_IDENTITY, values, offsets)
         return AttributeValues(values[: offsets.item(-1)], offsets)
@@ -96,21 +109,31 @@ class SharedAttributes(ValueSource):
     def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute in self._attributes:
-            own = distinct_values_per_row(
-                events.batch.columns[attribute.name].take(events.last_example_indices)
-            )
-            values.append((attribute, example_index_per_value(own), fids_to_values(own.fids)))
+            column = events.batch.columns[attribute.name].take(events.last_example_indices)
+            column = distinct_values_per_row(column)
+            items = example_index_per_value(column)
+            values.append(ItemValues(attribute, items, fids_to_values(column.fids)))
         return self._item_list_updates(events, values, pull)
 
     def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> _Histories:
         items, places = distinct_ids(requests.items[:, :LATEST_ITEMS])
         values, offsets = self._reader.read(items, pull)
-        most = len(values)
+
+        # The scratch hash table must hold the values of one user's items.
+        most_values = len(values)
         if len(places) > 1:
-            most = min(most, LATEST_ITEMS * int(np.diff(offsets).max(initial=0)))
-        size = hash_set_size(most)
-        scratch = np.empty(size, np.int64), np.empty(size * kernels.TASTES)
-        histories = values, offsets, places, history_weights(requests, LATEST_ITEMS), *scratch
+            most_per_item = int(np.diff(offsets).max(initial=0))
+            most_values = min(most_values, LATEST_ITEMS * most_per_item)
+        size = hash_set_size(most_values)
+        histories = _Histories(
+            values,
+            offsets,
+            places,
+            weights=history_weights(requests, LATEST_ITEMS),
+            scratch_keys=np.empty(size, np.int64),
+            scratch_tastes=np.empty(size * kernels.TASTES),
+        )
+
         liked = np.empty((len(places), len(self._attributes), LIKED_VALUES), np.float32)
         lists = np.empty(2 * liked.size, np.int64)
         kernels.write_liked_lists(*histories, self._reader.salts, liked, lists)
@@ -134,6 +157,8 @@ def distinct_values_per_row(column: FidColumn) -> FidColumn:
     if column.offsets is None:
         column = FidColumn(column.fids, np.arange(len(column.fids) + 1))
         return column.filter_ids(~is_missing(column.fids))
+
+    # Sorting each row puts repeated values next to each other.
     owners = example_index_per_value(column)
     fids = column.fids[np.lexsort((column.fids, owners))]
     is_kept = ~is_missing(fids)

@@ -1,4 +1,7 @@
-"""The candidates of some requests, and the interface of the sources that propose and describe them."""
+"""The candidates of some requests, and the interface of the sources that propose and describe them.
+
+Items are given as identities, which are the low 48 bits of their feature IDs.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,9 @@ class Events(NamedTuple):
     @property
     def last_example_indices(self) -> I64:
         """The index of each distinct item's last example, which has its current attributes."""
-        found = np.empty(len(self.distinct), np.int64)
-        found[self.places] = np.arange(len(self.places))
-        return found
+        indices = np.empty(len(self.distinct), np.int64)
+        indices[self.places] = np.arange(len(self.places))
+        return indices
 
 
 class AttributeValues(NamedTuple):
@@ -67,14 +70,17 @@ def distinct_ids(ids: I64) -> tuple[I64, I64]:
     size = hash_set_size(ids.size)
     distinct = np.empty(ids.size, np.int64)
     places = np.empty(ids.shape, np.int64)
-    scratch = np.zeros(size, np.int64), np.empty(size, np.int32)
-    return distinct[: number_distinct(ids.ravel(), *scratch, distinct, places.ravel())], places
+    scratch_keys = np.zeros(size, np.int64)
+    scratch_numbers = np.empty(size, np.int32)
+    count = number_distinct(ids.ravel(), scratch_keys, scratch_numbers, distinct, places.ravel())
+    return distinct[:count], places
 
 
 class CandidatePool:
     """The distinct candidates that the sources have proposed so far for r requests.
 
     items: Identities, int64[r, most], padded with -1. counts: How many of them each request has.
+    keys, numbers: A hash table for each request, which maps an item to its column in `items`.
     """
 
     def __init__(self, requests: int, most: int, excluded: I64) -> None:
@@ -85,27 +91,32 @@ class CandidatePool:
         self.items = np.empty((requests, most), np.int64)
         self.counts = np.zeros(requests, np.int64)
         self.items.fill(-1)
-        self.add(excluded, -1)
+        self.add(excluded, limit=-1)
 
     def add(self, offered: I64, limit: int) -> I64:
         """Add the first `limit` of each request's offered items (int64[r or 1, k], or -1) that are not excluded.
 
         Returns the number that each offered item has in the pool, or -1.
+        A `limit` of -1 excludes the offered items instead.
         """
-        found = np.empty((len(self.counts), offered.shape[1]), np.int64)
+        numbers = np.empty((len(self.counts), offered.shape[1]), np.int64)
         offered = np.ascontiguousarray(offered, np.int64)
-        add_candidates(self.keys, self.numbers, self.items, self.counts, offered, limit, found)
-        return found
+        add_candidates(self.keys, self.numbers, self.items, self.counts, offered, limit, numbers)
+        return numbers
 
 
 class Candidates(NamedTuple):
     """The n final candidates of r requests, ordered by request.
 
-    items: Their identities. requests: The request of each. cells: Its index in the flattened pool.
+    items: Their identities.
+    requests: The request of each candidate.
+    cells: Each candidate's index in the flattened pool.
     offsets: Where each request's candidates begin, int64[r + 1].
     distinct, places: The distinct identities, and each candidate's index among them.
-    counts: The distinct items' rows of the @items table. totals: The row of all items.
-    events: The weight of each candidate's events. values: The distinct items' categories and lists.
+    counts: The distinct items' rows of the @items table.
+    totals: That table's row for all items together.
+    events: The total weight of each candidate's events.
+    values: The distinct items' categorical and multi-valued attributes.
     outcomes: In a feed, the distinct items' views and clicks, followed by those of all items.
     """
 
@@ -122,7 +133,7 @@ class Candidates(NamedTuple):
     outcomes: Outcomes | None = None
 
     def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
-        """Return the indices of the items that are candidates of their requests, and those of the candidates."""
+        """Return index arrays (i, j) such that the pair of requests[i] and items[i] is candidate j."""
         return matching_key_indices(
             self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
         )
@@ -149,7 +160,7 @@ class ClickInput(NamedTuple):
 
 
 class SourceSupport(NamedTuple):
-    """How strongly a source speaks for each candidate. The strongest source gives a candidate's reason.
+    """A source's evidence for each candidate. The strongest source gives a candidate's reason.
 
     strength: float32[n], roughly the probability that the candidate is next.
     causes: The place in the history of the item that led to each candidate, if the reason names one.

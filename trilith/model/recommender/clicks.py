@@ -28,16 +28,20 @@ if TYPE_CHECKING:
     from trilith.model.recommender.candidates import Candidates, CandidateSource
 
 CLICKS = "clicks"
+# The number of one-split decision trees that the regression fits besides its linear terms.
 _STUMPS = 32
 # The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
-_OWN = (
+_LEADING_INPUTS = (
     ClickInput("position", 1.0),
     ClickInput("next event", 0.3),
     ClickInput("related or popular", 0.5),
 )
 # The weights of the unscaled inputs in "related or popular".
-_SUMMED = {
-    **{f"{side} {which}": 0.5 for side in ("after", "before") for which in ("recent", "all")},
+_RELEVANCE_WEIGHTS = {
+    "after recent": 0.5,
+    "after all": 0.5,
+    "before recent": 0.5,
+    "before all": 0.5,
     "share 14d": 0.5,
     "share ever": 0.5,
 }
@@ -50,7 +54,7 @@ class ClickModel:
         """List the inputs. The last ones, `scorer_inputs`, are a scorer's logits of the labels `scored`."""
         ranked = [feature for source in sources for feature in source.inputs]
         inputs = [
-            *_OWN,
+            *_LEADING_INPUTS,
             *(ClickInput(feature.name.replace("\t", ": ")) for feature in ranked),
             *(feature for source in sources for feature in source.click_inputs),
             *(ClickInput(f"logit of {label}") for label in scored),
@@ -58,15 +62,18 @@ class ClickModel:
         self.scorer_inputs = slice(len(inputs) - len(scored), len(inputs))
         self.names = tuple(f"feed: {feature.name}" for feature in inputs)
         self.column = packed_column_name(self.names)
+
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
         self._columns = np.arange(len(inputs))
         self._sum_weights = np.array(
-            [_SUMMED.get(feature.name, 0) for feature in ranked], np.float32
+            [_RELEVANCE_WEIGHTS.get(feature.name, 0) for feature in ranked], np.float32
         )
 
     def dense_shape(self) -> DenseShape:
         linear = tuple(self._columns.tolist())
-        numbers = tuple(at for at in linear if self.names[at].startswith("feed: value of "))
+        numbers = tuple(
+            column for column in linear if self.names[column].startswith("feed: value of ")
+        )
         optimizer = FeedRegression(len(linear), linear, _STUMPS, numbers=numbers)
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
@@ -80,27 +87,35 @@ class ClickModel:
 
         x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
         """
-        found = np.empty((len(related), self.scorer_inputs.start), np.float32)
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        # A ranker that has trained on the feed's own clicks has learned what the feed shows.
-        trust = max(1 - (listed.outcomes.clicks.item(-1) + 1) / (listed.totals.item(-1) + 1), 0.0)
-        write_inputs(x[1:].ravel(), related, next_event, listed.offsets, trust, found.ravel())
-        if unknown := len(self.names) - found.shape[1]:
-            return np.hstack([found, np.full((len(found), unknown), np.nan, np.float32)])
-        return found
+
+        # A ranker that has trained on the feed's own clicks has learned what the feed shows. So its score is
+        # weighted by the share of the events that happened outside the feed.
+        all_clicks = listed.outcomes.clicks.item(-1)
+        all_events = listed.totals.item(-1)
+        trust = max(1 - (all_clicks + 1) / (all_events + 1), 0.0)
+
+        inputs = np.empty((len(related), self.scorer_inputs.start), np.float32)
+        write_inputs(x[1:].ravel(), related, next_event, listed.offsets, trust, inputs.ravel())
+
+        # A scorer's logits are not known yet.
+        scorer_width = len(self.names) - inputs.shape[1]
+        if scorer_width:
+            return np.hstack([inputs, np.full((len(inputs), scorer_width), np.nan, np.float32)])
+        return inputs
 
     @staticmethod
     def with_positions(inputs: F32, positions: F32 | I64) -> F32:
         """Return a copy of some inputs for other positions."""
-        found = np.array(inputs, np.float32, order="C")
-        found[:, POSITION] = np.log(position_bias_weights(positions))
-        return found
+        moved = np.array(inputs, np.float32, order="C")
+        moved[:, POSITION] = np.log(position_bias_weights(positions))
+        return moved
 
     def logits(self, parameters: F32, inputs: F32) -> F32:
         """Return the log odds of a click. A missing input adds nothing."""
-        found = self._prior_logits(inputs)
-        add_terms_to_logits(inputs, self._columns, parameters, found)
-        return found
+        logits = self._prior_logits(inputs)
+        add_terms_to_logits(inputs, self._columns, parameters, logits)
+        return logits
 
     def probabilities(self, parameters: F32, inputs: F32) -> F32:
         return LOGISTIC.predictions(self.logits(parameters, inputs))
@@ -110,5 +125,7 @@ class ClickModel:
         return pack_examples(inputs, self._columns, self._prior_logits(inputs), clicks, weights)
 
     def _prior_logits(self, inputs: F32) -> F32:
-        found: F32 = inputs @ self._weights
-        return np.nan_to_num(inputs) @ self._weights if math.isnan(found @ found) else found
+        """Return the logits of the fixed formula, in which a missing input counts as 0."""
+        logits: F32 = inputs @ self._weights
+        has_missing_inputs = math.isnan(logits @ logits)  # a fast test for any NaN
+        return np.nan_to_num(inputs) @ self._weights if has_missing_inputs else logits

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 # The most values of a list in the context. Each is counted with every shown item and attribute value.
 MOST_VALUES = 16
 # A number's scale is unknown, so it falls into three nested ranges: 2, 16 and 128 for each doubling.
+# A float32 has 23 mantissa bits, so dropping these leaves 1, 4 and 7 of them.
 _DROPPED_BITS = np.array([22, 19, 16], np.uint32)
 
 
@@ -31,7 +32,9 @@ def counted_values(batch: Batch, feature: ItemAttribute) -> FidColumn:
     numbers = batch.dense[:, slice(*feature.span)]
     if feature.has_many:
         return vector_buckets(numbers)
-    ranges = numbers.view(np.uint32) >> _DROPPED_BITS | _DROPPED_BITS << 16
+
+    # The high bits hold the resolution, so that ranges of different widths get different IDs. Shape: [n, 3].
+    ranges = (numbers.view(np.uint32) >> _DROPPED_BITS) | (_DROPPED_BITS << 16)
     return FidColumn(ranges.astype(np.uint64).ravel(), ranges.shape[1] * np.arange(batch.size + 1))
 
 

@@ -68,10 +68,10 @@ class EventWeights(LabelSpec):
         del item  # a recommender reads a lone item ID as an event of weight 0, not as an update
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8:
-        others = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
-        return np.where(
-            np.isnan(clicks), others, np.uint8(Kind.EXAMPLE) if kinds is None else kinds
-        )
+        """Return each record's kind. Only a record with a click label is an impression."""
+        event_kinds = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
+        impression_kinds = np.uint8(Kind.EXAMPLE) if kinds is None else kinds
+        return np.where(np.isnan(clicks), event_kinds, impression_kinds)
 
     @property
     def example_columns(self) -> tuple[str, ...]:
@@ -80,30 +80,32 @@ class EventWeights(LabelSpec):
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
-        rows.reject(
-            _hash_ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
-        )
+        lacks_item = _hash_ids(rows, self.column) == MISSING_IDENTITY
+        rows.reject(lacks_item, _SUBJECT, self.column, "is missing")
+
         has_user = self.has_user(rows)
         clicks = self.clicks(rows)
-        is_event = np.isnan(clicks)
-        has_user &= is_event
-        others = np.where(is_event, np.float32(0), clicks)
+        is_impression = ~np.isnan(clicks)
+        is_user_event = has_user & ~is_impression
+        other_weights = np.where(is_impression, clicks, np.float32(0))
         if self.event is None:
-            return np.where(has_user, np.float32(1), others)
-        names = pa.array([name for name, _ in self.weights], pa.string())
-        is_type = _hash_ids(rows, self.event)[:, None] == column_fids(
-            np.uint64(0), names, rows.missing
-        )
+            return np.where(is_user_event, np.float32(1), other_weights)
+
+        type_names = pa.array([name for name, _ in self.weights], pa.string())
+        type_ids = column_fids(np.uint64(0), type_names, rows.missing)
+        is_type = _hash_ids(rows, self.event)[:, None] == type_ids  # [n, types]
         problem = "has a value that is not in model.weights"
-        rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
-        weights = np.array([weight for _, weight in self.weights], np.float32)
-        if is_type[clicks > 0][:, weights != 1].any():
+        rows.reject(is_user_event & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
+
+        type_weights = np.array([weight for _, weight in self.weights], np.float32)
+        has_weighted_clicks = is_type[clicks > 0][:, type_weights != 1].any()
+        if has_weighted_clicks:
             rows.notes.add(
                 "model.weights does not apply to impressions, whose clicks have the weight 1; to rank by other "
                 "actions, list them in labels, and set serve.recommend.value"
             )
-        found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], others)
-        return found
+        weights: F32 = np.where(is_user_event, type_weights[is_type.argmax(axis=1)], other_weights)
+        return weights
 
     def read_weights(self, weight: WeightSpec, rows: InputRows, labels: F32) -> F32:
         """Apply the job's weight column, and return each record's training weight.
@@ -112,12 +114,14 @@ class EventWeights(LabelSpec):
         holds the weights of events. This method multiplies those weights by the column, in place.
         """
         is_event = np.isnan(self.clicks(rows))
-        weights = weight.extract(aside := rows.isolated_view())
-        for at, rejection in aside.rejections.items():
-            if is_event[at] and rejection.is_missing:
-                weights[at] = 1
+        isolated = rows.isolated_view()
+        weights = weight.extract(isolated)
+        for row, rejection in isolated.rejections.items():
+            if is_event[row] and rejection.is_missing:
+                weights[row] = 1
             else:
-                rows.rejections.setdefault(at, rejection)
+                rows.rejections.setdefault(row, rejection)
+
         labels[is_event] *= weights[is_event]
         problem = f"gives an event a weight above {_LARGEST_WEIGHT}; scale the column down"
         rows.reject(labels > _LARGEST_WEIGHT, "weight", weight.column, problem)
@@ -125,49 +129,49 @@ class EventWeights(LabelSpec):
 
     def has_user(self, rows: InputRows) -> Bool:
         """Return a mask of the records that have a user or a guest."""
-        found: Bool = _hash_ids(rows, self.user) != MISSING_IDENTITY
+        has_user: Bool = _hash_ids(rows, self.user) != MISSING_IDENTITY
         if self.guest is not None:
-            found |= _hash_ids(rows, self.guest) != MISSING_IDENTITY
-        return found
+            has_user |= _hash_ids(rows, self.guest) != MISSING_IDENTITY
+        return has_user
 
     def clicks(self, rows: InputRows) -> F32:
         """Return the labels of a feed's impressions as float32[n], with NaN for all other records."""
-        found = np.full(rows.size, np.nan, np.float32)
+        clicks = np.full(rows.size, np.nan, np.float32)
         if self.click is None:
             problem = (
                 "marks an impression, which is no positive event; give this recommender a label"
             )
             rows.reject(_has_value(rows, SOURCE), _SUBJECT, SOURCE, problem)
-            return found
+            return clicks
+
         column = self.click.column
         has_label = _has_value(rows, column)
         if has_label.any():
-            labels = self.click.extract(aside := rows.isolated_view())
-            # Strings such as "NA" are valid IDs but missing numbers, so let the label's parser decide what is missing.
-            has_label[
-                [at for at, rejection in aside.rejections.items() if rejection.is_missing]
-            ] = False
-            found[has_label] = labels[has_label]
-            rows.rejections |= {
-                at: rejection._replace(
-                    problem=f"{rejection.problem.partition('; ')[0]} (it is a feed's click)"
-                )
-                for at, rejection in aside.rejections.items()
-                if has_label[at]
-            }
+            isolated = rows.isolated_view()
+            labels = self.click.extract(isolated)
+            for row, rejection in isolated.rejections.items():
+                # Strings such as "NA" are valid IDs but missing numbers, so the label's parser decides.
+                if rejection.is_missing:
+                    has_label[row] = False
+                elif has_label[row]:
+                    without_advice = rejection.problem.partition("; ")[0]
+                    problem = f"{without_advice} (it is a feed's click)"
+                    rows.rejections[row] = rejection._replace(problem=problem)
+            clicks[has_label] = labels[has_label]
+
         if rows.has_typed_column(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.
             has_position = ~rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN).missing_mask
             problem = f"is missing, but the record has a {POSITION_COLUMN}"
             rows.reject(has_position & ~has_label, "label", column, problem)
-        return found
+        return clicks
 
 
 def _has_value(rows: InputRows, column: str) -> Bool:
     if not rows.has_typed_column(column):
         return np.zeros(rows.size, np.bool_)
-    found: Bool = _hash_ids(rows, column) != MISSING_IDENTITY
-    return found
+    has_value: Bool = _hash_ids(rows, column) != MISSING_IDENTITY
+    return has_value
 
 
 def _hash_ids(rows: InputRows, column: str) -> U64:

@@ -48,23 +48,36 @@ if TYPE_CHECKING:
     from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
 
-VIEWS, OUTCOMES, ARRIVALS, CLICKED = "@views", "@outcomes", "@arrivals", "@clicked"
-_US = 1_000_000
+VIEWS = "@views"
+OUTCOMES = "@outcomes"
+ARRIVALS = "@arrivals"
+CLICKED = "@clicked"
+
+_US_PER_S = 1_000_000
 _VIEWED_ITEMS = 128
 # The TTL of a user's views, unless the user's feature has one.
 _VIEWS_TTL_S = 365 * 86_400
+
 # A new item is on trial, which means that it is explored, until it has had enough views. By default, that is the
 # number of views in which an average item gets _TRIAL_CLICKS clicks, but at most _MOST_TRIAL_VIEWS.
-_TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
-_PART = COUNTS + len(HALF_LIVES_S)
+_TRIAL_CLICKS = 0.3
+_MOST_TRIAL_VIEWS = 10
+# The overall click rate is smoothed with one imaginary click in this many views.
+_PRIOR_VIEWS = 100
+# The float64 words of an item's view counts, and of its click counts. The last word is the count without decay.
+_COUNTS_WIDTH = COUNTS + len(HALF_LIVES_S)
+
 # New items get consecutive numbers, and each page (row) of the table @arrivals lists the items of this many numbers.
 # A page has space for twice as many, because earlier releases could give the same number to different items.
 PAGE_ITEMS = 16
 # Each page has a range of keys, which lacks a key in a given hash bucket with a probability of e^-64. The ranges lie
 # above the consecutive keys that earlier releases gave their pages.
-_FIRST_PAGE_KEY, _KEYS_PER_PAGE = 1 << 47, 1 << 16
+_FIRST_PAGE_KEY = 1 << 47
+_KEYS_PER_PAGE = 1 << 16
+
 # This field of an @outcomes row has the time, plus 1, of the record that created the row. Older records do not lower it.
-_ARRIVED = _PART + FIRST
+_ARRIVED = _COUNTS_WIDTH + FIRST
+
 # A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
 # random number raised to that exponent, which favors new items.
 _POWERS = 4, 2, 1
@@ -77,14 +90,23 @@ _TOTALS_SALT = np.array([0x5A17_0002], np.uint64)
 class AddOutcomes(EntryRule):
     """Adds views and clicks to decayed counts. An entry has a time, views and clicks, as float64."""
 
-    name, entry_width = "add views and clicks", 6
+    name = "add views and clicks"
+    entry_width = 6
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        given = as_float64(entries)
-        both = pack_entries(given[:, 0].repeat(2), given[:, 1:].reshape(-1))
+        fields = as_float64(entries)
+        times_s = fields[:, 0]
+        views_and_clicks = fields[:, 1:]
+
+        # AddDecayed may overwrite the time of arrival, so it is restored below.
         arrived = as_float64(rows)[:, _ARRIVED]
-        kept = np.where(arrived[places] > 0, arrived[places], given[:, 0] + 1)
-        AddDecayed().add(rows, np.add.outer(2 * places, (0, 1)).reshape(-1), both)
+        kept = np.where(arrived[places] > 0, arrived[places], times_s + 1)
+
+        # To AddDecayed, row i is two rows: 2 i with the views, and 2 i + 1 with the clicks.
+        half_rows = np.add.outer(2 * places, (0, 1)).reshape(-1)
+        half_entries = pack_entries(times_s.repeat(2), views_and_clicks.reshape(-1))
+        AddDecayed().add(rows, half_rows, half_entries)
+
         # In reverse order, a row's first entry is assigned last.
         arrived[places[::-1].copy()] = kept[::-1]
 
@@ -113,7 +135,9 @@ class Shown(NamedTuple):
 
     def to_update_entries(self) -> F32:
         """Return each record's (time in seconds, views, clicks), packed as the merge rule AddOutcomes expects."""
-        return np.column_stack([self.event_ts_us / _US, self.views, self.clicks]).view(np.float32)
+        return np.column_stack([self.event_ts_us / _US_PER_S, self.views, self.clicks]).view(
+            np.float32
+        )
 
 
 class Outcomes(NamedTuple):
@@ -123,7 +147,7 @@ class Outcomes(NamedTuple):
 
     @classmethod
     def from_rows(cls, rows: F32) -> Outcomes:
-        return cls(as_float64(np.ascontiguousarray(rows)).reshape(-1, 2, _PART))
+        return cls(as_float64(np.ascontiguousarray(rows)).reshape(-1, 2, _COUNTS_WIDTH))
 
     def take(self, places: I64) -> Outcomes:
         return Outcomes(self.rows.take(places, axis=0))
@@ -139,7 +163,9 @@ class Outcomes(NamedTuple):
     @property
     def overall_ctr(self) -> float:
         """The smoothed click rate over all items. The last row must hold their totals."""
-        return (self.rows.item(-1, 1, -1) + 1) / (self.rows.item(-1, 0, -1) + 100)
+        all_views = self.rows.item(-1, 0, -1)
+        all_clicks = self.rows.item(-1, 1, -1)
+        return (all_clicks + 1) / (all_views + _PRIOR_VIEWS)
 
     @property
     def first_seen_s(self) -> F64:
@@ -204,19 +230,20 @@ class Exposure:
     def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables, given the TTL of each slot."""
         items = {self.item_slot: ttl_s[self.item_slot]}
-        users = self.user_ttls_s(ttl_s)
-        width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
-        rule = MoveHistories() if len(users) > 1 else AddToHistory()
-        return [
-            state_table_spec(OUTCOMES, 4 * _PART, AddOutcomes(), items),
+        # Widths count float32 words. A page has 2 * PAGE_ITEMS entries of two float64.
+        specs = [
+            state_table_spec(OUTCOMES, 4 * _COUNTS_WIDTH, AddOutcomes(), items),
             state_table_spec(ARRIVALS, 8 * PAGE_ITEMS, AppendArrivals(), items),
-            *([state_table_spec(VIEWS, width, rule, users)] if users else []),
-            *(
-                [state_table_spec(CLICKED, 1, Overwrite(), users)]
-                if users and self.keeps_clicks
-                else []
-            ),
         ]
+
+        users = self.user_ttls_s(ttl_s)
+        if users:
+            has_guests = len(users) > 1
+            rule = MoveHistories() if has_guests else AddToHistory()
+            specs.append(state_table_spec(VIEWS, HISTORY_HEAD + ENTRY * _VIEWED_ITEMS, rule, users))
+            if self.keeps_clicks:
+                specs.append(state_table_spec(CLICKED, 1, Overwrite(), users))
+        return specs
 
     @cached_property
     def global_counter_keys(self) -> U64:
@@ -226,6 +253,16 @@ class Exposure:
         holds how many numbers earlier releases left unused.
         """
         return self.keys(_TOTALS_SALT, np.arange(2))
+
+    @property
+    def totals_key(self) -> U64:
+        """The key of the row with the views and clicks of all items, as uint64[1]."""
+        return self.global_counter_keys[:1]
+
+    @property
+    def arrival_counter_key(self) -> U64:
+        """The key of the row that numbers new items, as uint64[1]."""
+        return self.global_counter_keys[1:]
 
     def keys(self, salts: U64, values: I64) -> U64:
         """Return the keys of rows that belong to no single item."""
@@ -237,44 +274,55 @@ class Exposure:
 
     def arrived_item_count(self, pull: Pull) -> float:
         """Return the number of items that have arrived so far."""
-        counter = Outcomes.from_rows(pull({OUTCOMES: self.global_counter_keys[1:]})[OUTCOMES])
+        counter = Outcomes.from_rows(pull({OUTCOMES: self.arrival_counter_key})[OUTCOMES])
         return float(counter.views[0] - counter.clicks[0])
 
     def count_impressions(self, shown: Shown, pull: Pull) -> ExposureUpdates:
         """Count the views and clicks of a nonempty batch, and list its new items. Return the updates to push."""
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
-        rows = pull({OUTCOMES: np.append(items, self.global_counter_keys[:1])})[OUTCOMES]
+        rows = pull({OUTCOMES: np.append(items, self.totals_key)})[OUTCOMES]
         entries = shown.to_update_entries()
-        times_s = shown.event_ts_us[first] / _US
+        times_s = shown.event_ts_us[first] / _US_PER_S
+
         # After a failure, a batch may be repeated although the item's shard has already applied it. So an item also
         # counts as new if one of these records has the time of the record that created its row.
         arrived = as_float64(rows)[:-1, _ARRIVED]
         is_new = arrived == 0
-        is_new[places[arrived[places] == shown.event_ts_us / _US + 1]] = True
+        is_new[places[arrived[places] == shown.event_ts_us / _US_PER_S + 1]] = True
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
         listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
-        arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
-        keys = np.concatenate([shown.items, self.global_counter_keys.repeat([len(entries), 1])])
-        added = np.concatenate([entries, entries, arrivals])
-        AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
+
+        # Each record counts for its item and for the totals. The last entry advances the arrival counter.
+        counter_entry = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
+        keys = np.concatenate(
+            [shown.items, self.totals_key.repeat(len(entries)), self.arrival_counter_key]
+        )
+        added = np.concatenate([entries, entries, counter_entry])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
-            ARRIVALS: StateUpdate(self.global_counter_keys[1:].repeat(len(new)), listed),
+            ARRIVALS: StateUpdate(self.arrival_counter_key.repeat(len(new)), listed),
         }
         updates |= self._user_state_updates(shown)
+
+        # Apply the same entries to the pulled copies, whose last row has the totals.
+        totals_places = np.full(len(places), len(items))
+        AddOutcomes().add(rows, np.append(places, totals_places), added[:-1])
         return ExposureUpdates(updates, items, Outcomes.from_rows(rows))
 
     def _user_state_updates(self, shown: Shown) -> dict[str, StateUpdate]:
         if not self.user_slots:
             return {}
+
         is_known = ~is_anonymous(shown.users)
-        at = np.flatnonzero(is_known & (shown.views > 0))
-        viewed = fids_to_values(shown.items[at]), shown.event_ts_us[at] // _US, shown.views[at]
-        updates = {VIEWS: StateUpdate(shown.users[at], history_entries(*viewed))}
+        viewed = np.flatnonzero(is_known & (shown.views > 0))
+        times_s = shown.event_ts_us[viewed] // _US_PER_S
+        entries = history_entries(fids_to_values(shown.items[viewed]), times_s, shown.views[viewed])
+        updates = {VIEWS: StateUpdate(shown.users[viewed], entries)}
+
         if self.keeps_clicks:
-            at = np.flatnonzero(is_known & (shown.clicks > 0))
-            keys = np.unique(self.clicked_keys(shown.users[at], shown.items[at]))
+            clicked = np.flatnonzero(is_known & (shown.clicks > 0))
+            keys = np.unique(self.clicked_keys(shown.users[clicked], shown.items[clicked]))
             updates[CLICKED] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
         return updates
 
@@ -288,33 +336,34 @@ class Exposure:
 
     def sampled_page_keys(self, seeds: U64, count: int) -> U64:
         """Return the keys of the pages that sample_new_items() reads."""
-        last = max(count - 1, 0) // PAGE_ITEMS
-        keys = []
+        newest_page = max(count - 1, 0) // PAGE_ITEMS
+        pages = []
         for seed in seeds.tolist():
-            keys.append(last)
+            pages.append(newest_page)
             for power in _POWERS:
                 draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64
-                keys.append(int(last * (1 - draw**power)))
-        return self.page_keys(np.array(keys))
+                pages.append(int(newest_page * (1 - draw**power)))
+        return self.page_keys(np.array(pages))
 
     def arrivals_at_ages(self, ages: F64, count: int, pull: Pull) -> I64:
         """Return the items in one page of @arrivals per age, as the low 48 bits of their feature IDs.
 
         ages: From 0 for the newest page to 1 for the oldest. count: The next free item number in @arrivals.
         """
-        last = max(count - 1, 0) // PAGE_ITEMS
-        pages = np.unique((last * (1 - ages)).astype(np.int64))
+        newest_page = max(count - 1, 0) // PAGE_ITEMS
+        pages = np.unique((newest_page * (1 - ages)).astype(np.int64))
         items = self._read_pages(self.page_keys(pages), pull)
         return items[items >= 0]
 
     def _read_pages(self, keys: U64, pull: Pull) -> I64:
         rows = as_float64(pull({ARRIVALS: keys})[ARRIVALS])
-        return rows[:, ::2].astype(np.int64) - 1
+        return rows[:, ::2].astype(np.int64) - 1  # an entry has an identity plus 1, and a time
 
     def page_keys(self, pages: I64) -> U64:
         """Return two keys for each index of a page of @arrivals: that of earlier releases, and the current one."""
-        keys = (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64).repeat(2)
-        keys[1::2] = _keys_beside_counter(self.global_counter_keys[1:], pages)
+        first_legacy_key = (self.item_slot << IDENTITY_BITS) | 1
+        keys = (pages + first_legacy_key).view(np.uint64).repeat(2)
+        keys[1::2] = _keys_beside_counter(self.arrival_counter_key, pages)
         return keys
 
     def user_views_and_clicks(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
@@ -325,9 +374,11 @@ class Exposure:
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
         viewed = Requests.from_rows(user, np.zeros(1), pulled[VIEWS])
         is_clicked = pulled[CLICKED][:, 0] > 0
-        at, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
+        viewed_items, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
         ignored = np.zeros(len(items), np.float32)
-        ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
+        ignored[viewed_items] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[
+            viewed_items
+        ]
         return ignored, is_clicked
 
     def trial_views(self, overall_ctr: float) -> float:
@@ -341,8 +392,8 @@ class Exposure:
         The last row of `outcomes` must hold the totals of all items. The mask has no entry for that row.
         """
         views = self.trial_views(outcomes.overall_ctr)
-        found: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
-        return found
+        is_explored: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
+        return is_explored
 
 
 def _keys_beside_counter(counter: U64, pages: I64) -> U64:
@@ -355,4 +406,4 @@ def _keys_beside_counter(counter: U64, pages: I64) -> U64:
 
 def item_arrival_count(row: F32) -> int:
     """Return the number that the next new item gets, given the counter's row (see Exposure.global_counter_keys)."""
-    return int(as_float64(row)[0, _PART - 1])
+    return int(as_float64(row)[0, _COUNTS_WIDTH - 1])

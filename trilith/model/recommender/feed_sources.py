@@ -35,7 +35,9 @@ from trilith.model.recommender.kernels.feed import (
 from trilith.model.recommender.kernels.merges import COUNTS
 from trilith.model.recommender.tables import (
     BEST_ITEMS,
+    HALF_LIFE_NAMES,
     HALF_LIVES_S,
+    PRIOR_EVENTS,
     PROMISING,
     as_float64,
     pack_entries,
@@ -55,10 +57,11 @@ if TYPE_CHECKING:
     from trilith.model.recommender.requests import FeedRequests, Requests
     from trilith.model.recommender.tables import RecommenderState
 
-_HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
 # The factor of a number's logarithm. A regression shrinks the weights of inputs that vary little, and without the
 # factor it would nearly ignore a number that was a logarithm already.
 _NUMBER_FACTOR = 4
+# The weight of a group's click rate in the log odds, before any training.
+_AFFINITY_WEIGHT = 0.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +75,7 @@ class Feedback:
 
 
 class FeedSource(CandidateSource):
-    """A source that only a feed has."""
+    """A source that only a feed has. propose() returns `pull`, so that write_features() can read more rows."""
 
     inputs = ()
     reason = "popular"
@@ -109,33 +112,35 @@ class HighCtrItems(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
     name = "promising"
+    # The number of candidates for a small k.
+    _LIMIT = 48
     # The imaginary views that smooth a listed rate.
-    _LIMIT, _VIEWS = 48, 10
+    _VIEWS = 10
+    # A promising item gets the support that this many events would give it as a popular item.
+    _SUPPORT_EVENTS = 4
     # The clicks that halve the listed rate of an item that is no longer shown, for example because it expired.
     _FADING_CLICKS = 10_000
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("click rate of all items", 1.0)
         yield ClickInput("click rate without outside events", 0.5)
-        yield from (ClickInput(f"click rate {name}", 0.2) for name in _HALF_LIVES)
-        yield from (ClickInput(f"expected clicks {name}") for name in _HALF_LIVES)
+        yield from (ClickInput(f"click rate {name}", 0.2) for name in HALF_LIFE_NAMES)
+        yield from (ClickInput(f"expected clicks {name}") for name in HALF_LIFE_NAMES)
 
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         outcomes = feedback.outcomes
-        at = np.flatnonzero(outcomes.clicks[:-1] > 0)
-        scores = self.list_scores(outcomes.clicks[at], at, outcomes)
-        items = fids_to_values(feedback.items[at])
-        return {
-            PROMISING: StateUpdate(
-                self.state.high_ctr_list_keys[items % 2], pack_entries(items + 1, scores)
-            )
-        }
+        clicked = np.flatnonzero(outcomes.clicks[:-1] > 0)
+        scores = self.list_scores(outcomes.clicks[clicked], clicked, outcomes)
+        items = fids_to_values(feedback.items[clicked])
+        lists = self.state.high_ctr_list_keys[items % 2]
+        return {PROMISING: StateUpdate(lists, pack_entries(items + 1, scores))}
 
     @classmethod
-    def list_scores(cls, totals: F64, at: I64, outcomes: Outcomes) -> F64:
-        """Return the listed scores of the items `at`, given their positive totals of a label."""
+    def list_scores(cls, totals: F64, rows: I64, outcomes: Outcomes) -> F64:
+        """Return the scores by which lists order some `rows` of `outcomes`, given their positive totals of a label."""
         # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
-        scores: F64 = np.log2(totals / (outcomes.views[at] + cls._VIEWS))
+        scores: F64 = np.log2(totals / (outcomes.views[rows] + cls._VIEWS))
+        # Scores rise with the clicks of all items, so old entries fall behind without being rewritten.
         scores += outcomes.clicks[-1] / cls._FADING_CLICKS
         return scores
 
@@ -156,17 +161,28 @@ class HighCtrItems(FeedSource):
     ) -> SourceSupport:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        rates = listed.outcomes.rows.ravel(), HALF_LIVES_S, listed.outcomes.overall_ctr
-        support = 4 / (listed.totals.item(-1) + 10)
+        support = self._SUPPORT_EVENTS / (listed.totals.item(-1) + PRIOR_EVENTS)
         strengths = np.empty(out.shape[1], np.float32)
-        write_click_rates(*rates, listed.places, listed.events, support, out.ravel(), strengths)
+        write_click_rates(
+            listed.outcomes.rows.ravel(),
+            HALF_LIVES_S,
+            listed.outcomes.overall_ctr,
+            listed.places,
+            listed.events,
+            support,
+            out.ravel(),
+            strengths,
+        )
         return SourceSupport(strengths)
 
 
 class NewItems(FeedSource):
     """A sample of the catalog that favors its newest items. It needs neither events nor attributes."""
 
-    name, reason = "new", "new"
+    name = "new"
+    reason = "new"
+    # This exceeds the 0.02 imaginary events of write_shares(), so an item without events is "new", not "popular".
+    _SUPPORT_EVENTS = 0.05
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("has no events")
@@ -186,8 +202,8 @@ class NewItems(FeedSource):
     ) -> SourceSupport:
         del requests, proposed
         out[0] = listed.events == 0
-        # This exceeds the popularity of an item without events.
-        return SourceSupport(out[0] * np.float32(0.05 / (listed.totals.item(COUNTS) + 10)))
+        support = self._SUPPORT_EVENTS / (listed.totals.item(COUNTS) + PRIOR_EVENTS)
+        return SourceSupport(out[0] * np.float32(support))
 
 
 class IgnoredViews(FeedSource):
@@ -197,21 +213,30 @@ class IgnoredViews(FeedSource):
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("ignored views", -self.exposure.rules.demotion)
-        yield from map(ClickInput, ("ignored views 1d", "views of the user"))
+        yield ClickInput("ignored views 1d")
+        yield ClickInput("views of the user")
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
         del proposed
         views = _require_feed(requests).views
+
+        # An item that the user has clicked can be a candidate only if users repeat items.
         clicks = np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
             owners, ages = np.nonzero(requests.items >= 0)
             had, candidates = listed.find(owners, requests.items[owners, ages])
             clicks[candidates] = requests.counts[owners[had], ages[had]]
-        pairs = listed.requests, listed.items, clicks
+
         write_ignored_view_inputs(
-            as_uint32(views), views.shape[1], requests.now_s, *pairs, out.ravel()
+            as_uint32(views),
+            views.shape[1],
+            requests.now_s,
+            listed.requests,
+            listed.items,
+            clicks,
+            out.ravel(),
         )
         return SourceSupport(np.zeros(len(clicks), np.float32))
 
@@ -219,8 +244,12 @@ class IgnoredViews(FeedSource):
 class Groups(NamedTuple):
     """The groups in which n pairs of a request and an item are counted, with one element for each membership.
 
+    For example, showing a red item on a phone counts for the groups (item), (red), (item, phone) and (red, phone).
     Members are ordered by input, and then by pair. The first input is the item alone, and those of Affinities follow.
-    keys: The group's row. pairs: The pair's index. parents: The member with the same value and no context.
+
+    keys: The key of each member's group.
+    pairs: The index of each member's pair.
+    parents: The member with the same value and no context.
     ends: Where the members of each input end.
     """
 
@@ -247,14 +276,18 @@ class Affinities(FeedSource):
     name = "affinities"
 
     def __init__(self, state: RecommenderState) -> None:
+        # A vector counts as a list of its hash buckets.
         self.attributes = [
             attribute._replace(has_many=True) if attribute.span else attribute
             for attribute in state.attributes
             if attribute.span is None or state.rates_vectors
         ]
         super().__init__(state)
+
         self._has_vectors = any(attribute.span for attribute in self.attributes)
         self._salts = np.array([0, *(attribute.salt for attribute in self.attributes)])
+
+        # The columns of context_fids() at which each context feature begins. Column -1 stands for no context.
         widths = [1] * (1 + len(state.contexts)) + [MOST_VALUES] * len(state.context_lists)
         self._bounds = np.cumsum([-1, *widths])
         self._prefix = state.item_fids(np.zeros(1, np.int64)).view(np.int64).item()
@@ -262,11 +295,14 @@ class Affinities(FeedSource):
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         names = [attribute.name for attribute in self.attributes]
+        for name in names:
+            yield ClickInput(f"click rate of {name}", _AFFINITY_WEIGHT)
+
         lists = (feature.name for feature in self.state.context_lists)
-        for context in ("", *self.state.contexts, *lists):
-            among = f" by {context}" if context else ""
-            for name in ("the item", *names) if context else names:
-                yield ClickInput(f"click rate of {name}{among}", 0.3)
+        for context in (*self.state.contexts, *lists):
+            for name in ("the item", *names):
+                yield ClickInput(f"click rate of {name} by {context}", _AFFINITY_WEIGHT)
+
         # Logged inputs are matched by name, and another feed on the same stream may use the other scale.
         scale = " on a log scale" if self.state.compresses_numbers else ""
         for attribute in self.state.numbers:
@@ -280,60 +316,86 @@ class Affinities(FeedSource):
 
     def candidate_groups(self, requests: Requests, listed: Candidates, pull: Pull) -> Groups:
         """Return the groups of candidates, by their stored attributes."""
-        values = listed.values
-        size = len(listed.distinct)
-        if self._has_vectors:
-            stored = FidColumn(values.values.view(np.uint64), values.offsets)
-            end = 0
-            columns = [
-                vector_buckets(read_item_vectors(self.state, attribute, listed.distinct, pull))
-                if attribute.span
-                else stored.slice(slice(end, end := end + size))
-                for attribute in self.attributes
-            ]
-            values = AttributeValues.from_columns(columns)
+        values = self._with_vector_buckets(listed, pull) if self._has_vectors else listed.values
         contexts = _require_feed(requests).contexts
         return self._groups(listed.items, values, listed.places, contexts, listed.requests)
+
+    def _with_vector_buckets(self, listed: Candidates, pull: Pull) -> AttributeValues:
+        """Return the values of all attributes. Those of `listed` lack the vectors."""
+        stored = FidColumn(listed.values.values.view(np.uint64), listed.values.offsets)
+        size = len(listed.distinct)
+
+        columns = []
+        begin = 0
+        for attribute in self.attributes:
+            if attribute.span:
+                vectors = read_item_vectors(self.state, attribute, listed.distinct, pull)
+                columns.append(vector_buckets(vectors))
+            else:
+                columns.append(stored.slice(slice(begin, begin + size)))
+                begin += size
+        return AttributeValues.from_columns(columns)
 
     def _groups(
         self, items: I64, values: AttributeValues, places: I64, contexts: U64, requests: I64
     ) -> Groups:
-        of_items = items, *values, places, self._salts
-        of_contexts = np.ascontiguousarray(contexts).view(np.int64), requests, self._bounds
+        """Return the groups of n pairs. Pair i has the values of item places[i], and contexts[requests[i]]."""
+        item_arguments = items, values.values, values.offsets, places, self._salts
+        context_arguments = np.ascontiguousarray(contexts).view(np.int64), requests, self._bounds
         ends = np.empty(len(self._salts) * (len(self._bounds) - 1), np.int64)
-        out = np.empty((3, (len(items) + len(values.values)) * (1 + contexts.shape[1])), np.int64)
-        # More space is needed only if requests share candidates.
-        while (size := write_groups(*of_items, *of_contexts, self._prefix, out, ends)) > out.shape[
-            1
-        ]:
-            out = np.empty((3, size), np.int64)
-        return Groups(out[0, :size].view(np.uint64), out[1, :size], out[2, :size], ends)
+
+        # This capacity is too small only if requests share candidates. The kernel returns the size that it needs.
+        capacity = (len(items) + len(values.values)) * (1 + contexts.shape[1])
+        while True:
+            out = np.empty((3, capacity), np.int64)
+            size = write_groups(*item_arguments, *context_arguments, self._prefix, out, ends)
+            if size <= capacity:
+                return Groups(
+                    keys=out[0, :size].view(np.uint64),
+                    pairs=out[1, :size],
+                    parents=out[2, :size],
+                    ends=ends,
+                )
+            capacity = size
 
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         shown = feedback.shown
-        at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
-        groups = self.example_groups(feedback.batch, shown.items, at)
-        # The exposure counts the item alone.
-        entries = shown.to_update_entries()[at[groups.pairs[len(at) :]]]
-        return {OUTCOMES: StateUpdate(groups.keys[len(at) :], entries)}
+        rows = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
+        groups = self.example_groups(feedback.batch, shown.items, rows)
+
+        # The first members are the items alone, which Exposure counts.
+        members = slice(len(rows), None)
+        entries = shown.to_update_entries()[rows[groups.pairs[members]]]
+        return {OUTCOMES: StateUpdate(groups.keys[members], entries)}
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
         pull = proposed
-        rates = len(out) - len(self.state.numbers)
+        rate_inputs = len(out) - len(self.state.numbers)
         outcomes = listed.outcomes
         assert outcomes is not None  # noqa: S101  # a feed reads them
+
         if self.state.numbers:
             numbers = self.compress_numbers(self.stored_numbers(listed.distinct, pull))
-            out[rates:] = numbers.take(listed.places, axis=1)
-        if rates:
+            out[rate_inputs:] = numbers.take(listed.places, axis=1)
+
+        if rate_inputs:
             groups = self.candidate_groups(requests, listed, pull)
+            # The first members are the items alone, whose rows are in `outcomes` and which give no input.
             rows = as_float64(pull({OUTCOMES: groups.keys[out.shape[1] :]})[OUTCOMES])
-            counts = outcomes.rows.ravel(), listed.places, rows.ravel(), groups.parents
             lifts = np.empty(len(groups.keys))
-            write_click_lifts(*counts, outcomes.overall_ctr, np.empty(len(lifts)), lifts)
-            out[:rates] = groups.means(np.log(lifts))[1:]
+            scratch = np.empty(len(lifts))
+            write_click_lifts(
+                outcomes.rows.ravel(),
+                listed.places,
+                rows.ravel(),
+                groups.parents,
+                outcomes.overall_ctr,
+                scratch,
+                lifts,
+            )
+            out[:rate_inputs] = groups.means(np.log(lifts))[1:]
         return SourceSupport(np.zeros(len(listed.items), np.float32))
 
     def compress_numbers(self, numbers: F32) -> F32:
@@ -349,6 +411,8 @@ class Affinities(FeedSource):
         keys = items.view(np.uint64) ^ self._number_masks
         if not keys.size:
             return np.empty(keys.shape, np.float32)
+
+        # Word 0 of a stored attribute is nonzero. Words 1 and 2 hold a number's low 24 bits and its high bits.
         words = pull({Attributes.table: keys.ravel()})[Attributes.table].view(np.uint32)
         numbers = (words[:, 2] << 24 | words[:, 1]).view(np.float32)
         return np.where(words[:, 0], numbers, np.float32(np.nan)).reshape(keys.shape)

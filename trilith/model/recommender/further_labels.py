@@ -35,21 +35,25 @@ class FurtherLabel(NamedTuple):
 def read_further_labels(rows: InputRows, clicks: F32, labels: Sequence[FurtherLabel]) -> F32:
     """Return the labels that each record trains, as float32[n, labels] with NaN for the others.
 
-    A missing label is unknown. A joiner's record of one final label trains only that label, and there it is 0.
+    A missing label is unknown. The exception is a joiner's record of a label's final value: it trains only that
+    label, and a missing value counts as 0.
     """
     values = np.column_stack([clicks, *(_read_label(rows, label.spec) for label in labels)])
     trained = values[:, 1:].copy()
     is_impression = ~np.isnan(clicks)
+
     for label, column in zip(labels, trained.T, strict=True):
         if (column[~is_impression] > 0).any():
             rows.notes.add(
                 f"label {label.name} is ignored in records that are no impressions; give them the first label too"
             )
+
         if rows.has_typed_column(FINAL_LABEL):
             final = rows.column("label", FINAL_LABEL).cast(pa.string())
             is_final = np.asarray(pc.is_in(final, pa.array([label.spec.column])))
             column[is_final & np.isnan(column)] = 0
             column[~is_final & np.asarray(final.is_valid())] = np.nan
+
         applies = is_impression & (values[:, label.conditions] == 1).all(axis=1)
         column[~is_impression] = np.nan
         drop_unmet_labels(rows, label.name, column, ~applies)
@@ -64,7 +68,11 @@ def _read_label(rows: InputRows, spec: LabelSpec) -> F32:
     """Return a label with NaN where it is missing, and reject the records in which it is invalid."""
     if not rows.has_typed_column(spec.column):
         return np.full(rows.size, np.nan, np.float32)
-    values = spec.extract(aside := rows.isolated_view())
-    values[list(aside.rejections)] = np.nan
-    rows.rejections |= {at: why for at, why in aside.rejections.items() if not why.is_missing}
+
+    isolated = rows.isolated_view()
+    values = spec.extract(isolated)
+    for row, rejection in isolated.rejections.items():
+        if not rejection.is_missing:
+            rows.rejections[row] = rejection
+    values[list(isolated.rejections)] = np.nan
     return values

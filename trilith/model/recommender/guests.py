@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
@@ -20,7 +20,10 @@ from trilith.model.recommender.kernels.merges import (
     HISTORY_USED,
 )
 from trilith.model.recommender.tables import (
+    LOGIN_TAG_WORDS,
     LOGINS,
+    LOW_WORD,
+    PACKED_WORD,
     SEEN,
     TRAILS,
     USERS,
@@ -31,7 +34,7 @@ from trilith.ps.messages import StateUpdate
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.tables import RecommenderState
@@ -42,7 +45,7 @@ _MOST_EVENTS = 10_000
 
 @dataclass(frozen=True, slots=True)
 class LoginChanges:
-    """What a batch's guests change, before its events are counted.
+    """The state changes that a batch's guests cause, before its events are counted.
 
     owners: The user or guest under whom each event is logged. updates: The changes by table.
     """
@@ -56,78 +59,116 @@ class LoginChanges:
         def pull_merged_histories(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
             rows = pull(wanted)
             moves = self.updates[USERS]
-            if len(fids := wanted.get(USERS, moves.fids[:0])) and len(moves.fids):
+            fids = wanted.get(USERS)
+            if fids is not None and len(fids) and len(moves.fids):
                 order = np.argsort(fids)
                 places = order.take(np.searchsorted(fids, moves.fids, sorter=order), mode="clip")
-                own = fids[places] == moves.fids
-                MoveHistories().add(rows[USERS], places[own], moves.rows[own])
+                is_wanted = fids[places] == moves.fids
+                MoveHistories().add(rows[USERS], places[is_wanted], moves.rows[is_wanted])
             return rows
 
         return pull_merged_histories
 
     def prepend_to(self, updates: dict[str, StateUpdate]) -> dict[str, StateUpdate]:
         """Return these updates followed by those of the batch's events."""
-        both = dict(updates)
-        for table, own in self.updates.items():
-            later = updates.get(table, StateUpdate(own.fids[:0], own.rows[:0]))
-            fids = np.append(own.fids, later.fids)
-            rows = np.concatenate([own.rows, later.rows])
+        merged = dict(updates)
+        for table, earlier in self.updates.items():
+            later = updates.get(table, StateUpdate(earlier.fids[:0], earlier.rows[:0]))
+            fids = np.append(earlier.fids, later.fids)
+            rows = np.concatenate([earlier.rows, later.rows])
+            # The other tables overwrite rows, so each key needs only one entry.
             if table != USERS:
                 fids, first = np.unique(fids, return_index=True)
                 rows = rows[first]
-            both[table] = StateUpdate(fids, rows)
-        return both
+            merged[table] = StateUpdate(fids, rows)
+        return merged
 
 
-def event_owners(users: U64, guests: U64) -> tuple[U64, I64, Bool]:
-    """Return each record's owner, the records with a guest in order of guest, and which of those a user owns."""
+class EventOwners(NamedTuple):
+    """The IDs under which a batch's records are logged.
+
+    owners: The user or guest of each record.
+    guest_rows: The records that have a guest ID, ordered by guest and then by position.
+    goes_to_user: For each of `guest_rows`, whether its owner is a user.
+    """
+
+    owners: U64
+    guest_rows: I64
+    goes_to_user: Bool
+
+
+def event_owners(users: U64, guests: U64) -> EventOwners:
+    """Assign each guest's event to the user who next logs in with that guest ID within the batch, if any."""
     has_user = ~is_anonymous(users)
-    own = np.flatnonzero(~is_anonymous(guests))
-    own = own[np.argsort(guests[own], kind="stable")]
-    # An event goes straight to the user who next logs in with its guest ID within the batch.
-    logins = np.where(has_user[own], np.arange(len(own)), len(own) - 1)
-    login = own[np.minimum.accumulate(logins[::-1])[::-1]]
-    is_users = has_user[login] & (guests[login] == guests[own])
+    guest_rows = np.flatnonzero(~is_anonymous(guests))
+    guest_rows = guest_rows[np.argsort(guests[guest_rows], kind="stable")]
+
+    # A running minimum from the end finds the next record with a user, or else the last record.
+    login_places = np.where(has_user[guest_rows], np.arange(len(guest_rows)), len(guest_rows) - 1)
+    next_login = guest_rows[np.minimum.accumulate(login_places[::-1])[::-1]]
+    goes_to_user = has_user[next_login] & (guests[next_login] == guests[guest_rows])
+
     owners = users.copy()
-    owners[own] = np.where(is_users, users[login], guests[own])
-    return owners, own, is_users
+    owners[guest_rows] = np.where(goes_to_user, users[next_login], guests[guest_rows])
+    return EventOwners(owners, guest_rows, goes_to_user)
 
 
 def login_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64, items: U64, pull: Pull
 ) -> LoginChanges:
-    """Return the changes for a batch's guests. Each record with both IDs moves what its guest has gathered."""
+    """Return the changes for a batch's guests. A record with both IDs moves the guest's history to the user."""
     assert batch.labels is not None  # noqa: S101  # it is a training batch
-    owners, own, is_users = event_owners(users, guests)
-    known, first = np.unique(guests[own], return_index=True)
-    moves = is_users[first]
-    pulled = pull({USERS: known, LOGINS: known[moves]})
+    owners, guest_rows, goes_to_user = event_owners(users, guests)
+    distinct_guests, first = np.unique(guests[guest_rows], return_index=True)
+    logs_in = goes_to_user[first]
+
+    pulled = pull({USERS: distinct_guests, LOGINS: distinct_guests[logs_in]})
     stored = pulled[USERS].view(np.uint32)
     receipts = pulled[LOGINS].view(np.uint32)
-    # If only the guest's shard has applied this batch, the guest's history is in its receipt.
-    tag = xxh3_64_intdigest(repr(batch.spans).encode() + batch.event_ts_us.tobytes()) | 1
-    tags = np.array([tag], np.uint64).view(np.uint32)
-    is_replay = (receipts[:, :2] == tags).all(axis=1)
-    histories = np.where(is_replay[:, None], receipts[:, 2:], stored[moves])
-    has_any = histories[:, HISTORY_USED] > 0
-    sources = known[moves][has_any]
-    targets = owners[own[first]][moves][has_any]
-    histories = histories[has_any]
-    written = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
+
+    # A login empties the guest's history, and leaves a copy in a receipt with the batch's tag. If the batch is
+    # replayed after only the guest's shard has applied it, the history is taken from that receipt.
+    tag = _batch_tag(batch)
+    is_replay = (receipts[:, :LOGIN_TAG_WORDS] == tag).all(axis=1)
+    histories = np.where(is_replay[:, None], receipts[:, LOGIN_TAG_WORDS:], stored[logs_in])
+
+    has_history = histories[:, HISTORY_USED] > 0
+    from_guests = distinct_guests[logs_in][has_history]
+    to_users = owners[guest_rows[first]][logs_in][has_history]
+    histories = histories[has_history]
+    new_receipts = np.hstack([np.tile(tag, (len(histories), 1)), histories]).view(np.float32)
     updates = {
-        USERS: guest_history_transfers(histories, sources, targets),
-        LOGINS: StateUpdate(sources, written),
+        USERS: guest_history_transfers(histories, from_guests, to_users),
+        LOGINS: StateUpdate(from_guests, new_receipts),
     }
-    if not state.repeats:
-        at, seen = guest_items(state, sources, histories.view(np.float32), pull)
-        keys = state.seen_item_keys(targets[at], seen)
-        updates[SEEN] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
-        logged = own[~is_users & (batch.labels[own] > 0)]
-        earlier = (stored[:, HISTORY_EVENTS] * ~moves)[np.searchsorted(known, guests[logged])]
-        numbers = earlier + np.arange(len(logged)) - np.searchsorted(guests[logged], guests[logged])
-        rows = (fids_to_values(items[logged]) + 1).view(np.float32).reshape(-1, 2)
-        updates[TRAILS] = StateUpdate(state.seen_item_keys(guests[logged], numbers), rows)
+    if state.repeats:
+        return LoginChanges(owners, updates)
+
+    guest_of_item, seen_items = guest_items(state, from_guests, histories.view(np.float32), pull)
+    keys = state.seen_item_keys(to_users[guest_of_item], seen_items)
+    updates[SEEN] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
+
+    # The events that stay with a guest extend its trail, which starts again at 0 after a login.
+    rows = guest_rows[~goes_to_user & (batch.labels[guest_rows] > 0)]
+    trail_lengths = stored[:, HISTORY_EVENTS] * ~logs_in
+    earlier_events = trail_lengths[np.searchsorted(distinct_guests, guests[rows])]
+    updates[TRAILS] = _trail_update(state, guests[rows], items[rows], earlier_events)
     return LoginChanges(owners, updates)
+
+
+def _batch_tag(batch: Batch) -> U32:
+    """Return a nonzero hash that identifies a batch when it is replayed, as uint32[LOGIN_TAG_WORDS]."""
+    tag = xxh3_64_intdigest(repr(batch.spans).encode() + batch.event_ts_us.tobytes()) | 1
+    return np.array([tag], np.uint64).view(np.uint32)
+
+
+def _trail_update(
+    state: RecommenderState, guests: U64, items: U64, earlier_events: U32
+) -> StateUpdate:
+    """Store each event's identity plus 1 under its guest and its sequence number. `guests` must be sorted."""
+    number_in_batch = np.arange(len(guests)) - np.searchsorted(guests, guests)
+    keys = state.seen_item_keys(guests, earlier_events + number_in_batch)
+    return StateUpdate(keys, (fids_to_values(items) + 1).view(np.float32).reshape(-1, 2))
 
 
 def guest_items(
@@ -136,19 +177,26 @@ def guest_items(
     """Return the items that guests have had, each with its guest's index. `histories` are their rows."""
     words = histories.view(np.uint32)
     events = words[:, HISTORY_EVENTS].astype(np.int64)
+
+    # Read the trail of each guest from number events - counts to events - 1.
     counts = np.minimum(events, _MOST_EVENTS)
-    at = np.repeat(np.arange(len(guests)), counts)
-    numbers = np.arange(len(at)) + (events - np.cumsum(counts))[at]
-    rows = pull({TRAILS: state.seen_item_keys(guests[at], numbers)})[TRAILS]
-    logged = rows.view(np.int64)[:, 0] - 1
+    trail_owners = np.repeat(np.arange(len(guests)), counts)
+    numbers = np.arange(len(trail_owners)) + (events - np.cumsum(counts))[trail_owners]
+    rows = pull({TRAILS: state.seen_item_keys(guests[trail_owners], numbers)})[TRAILS]
+    trail_items = rows.view(np.int64)[:, 0] - 1
+
     # Concurrent workers can give two events one number, so the history's own items are added.
-    owners, entries = _flatten_histories(words)
-    listed = (entries[:, 2].astype(np.int64) & HIGH_BITS) << 32 | entries[:, 1]
-    return np.append(at[logged >= 0], owners), np.append(logged[logged >= 0], listed)
+    history_owners, entries = _flatten_histories(words)
+    history_items = (entries[:, PACKED_WORD].astype(np.int64) & HIGH_BITS) << 32 | entries[
+        :, LOW_WORD
+    ]
+    return np.append(trail_owners[trail_items >= 0], history_owners), np.append(
+        trail_items[trail_items >= 0], history_items
+    )
 
 
-def _flatten_histories(histories: np.ndarray) -> tuple[I64, np.ndarray]:
-    """Return the entries of histories (uint32), oldest first, and the history of each."""
+def _flatten_histories(histories: U32) -> tuple[I64, U32]:
+    """Return the index of each used entry's history, and those entries, oldest first."""
     size = (histories.shape[1] - HISTORY_HEAD) // ENTRY
     entries = histories[:, HISTORY_HEAD:].reshape(len(histories), size, ENTRY)[:, ::-1]
     is_used = np.arange(size)[::-1] < histories[:, HISTORY_USED, None]
@@ -157,11 +205,14 @@ def _flatten_histories(histories: np.ndarray) -> tuple[I64, np.ndarray]:
 
 def guest_history_transfers(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
     """Return the entries for MoveHistories that move the guests' histories (uint32) to the users."""
-    at, entries = _flatten_histories(histories)
+    owners, entries = _flatten_histories(histories)
     removals = entries.copy()
-    removals[:, 2] = MoveHistories.REMOVE
-    counts = np.bincount(at, entries[:, 2] >> COUNT_SHIFT & BYTE, len(histories))
+    removals[:, PACKED_WORD] = MoveHistories.REMOVE
+
+    # The user also takes over the number of events whose items no longer fit into the guest's history.
+    counts = np.bincount(owners, (entries[:, PACKED_WORD] >> COUNT_SHIFT) & BYTE, len(histories))
     forgotten = np.full((len(histories), ENTRY), MoveHistories.COUNT, np.uint32)
     forgotten[:, 0] = histories[:, HISTORY_EVENTS] - counts
+
     rows = np.concatenate([removals, forgotten, entries]).view(np.float32)
-    return StateUpdate(np.concatenate([guests[at], users, users[at]]), rows)
+    return StateUpdate(np.concatenate([guests[owners], users, users[owners]]), rows)

@@ -34,39 +34,38 @@ class ImpressionReader:
     @property
     def columns(self) -> tuple[str, ...]:
         """The columns that are read if the records have them."""
-        return (
-            (
-                POSITION_COLUMN,
-                packed_column_name(self.inputs),
-                *(label.spec.column for label in self.labels),
-            )
-            if self.inputs
-            else (POSITION_COLUMN,)
-        )
+        if not self.inputs:
+            return (POSITION_COLUMN,)
+        label_columns = (label.spec.column for label in self.labels)
+        return (POSITION_COLUMN, packed_column_name(self.inputs), *label_columns)
 
     def blank_values(self, size: int) -> Impressions:
         """Return impression data that is all NaN, for `size` records that are not impressions."""
-        width = 2 + len(self.inputs) + len(self.labels)
+        width = 2 + len(self.inputs) + len(self.labels)  # with the position and the click
         return Impressions(np.full((size, width), np.nan, np.float32), len(self.labels))
 
     def extract(self, rows: InputRows, clicks: F32 | np.float32) -> Impressions:
         """Read the records' values. An impression without a position counts as the first of its slate."""
-        found = self.blank_values(rows.size)
-        found.positions[:], found.clicks[:] = 0, clicks
+        impressions = self.blank_values(rows.size)
+        impressions.positions[:] = 0
+        impressions.clicks[:] = clicks
+
         if rows.has_typed_column(POSITION_COLUMN):
             positions = rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN)
             is_valid = (positions.values >= 0) & (positions.values <= _LARGEST_POSITION)
             problem = "is not a position; count from 0"
             rows.reject(~(is_valid | positions.missing_mask), "selection", POSITION_COLUMN, problem)
-            found.positions[is_valid] = positions.values[is_valid]
+            impressions.positions[is_valid] = positions.values[is_valid]
+
         if self.inputs and rows.has_typed_column(self.inputs[0]):
-            self._read_unpacked_inputs(rows, found.inputs)
-        read_packed_values(rows, self.inputs, found.inputs)
+            self._read_unpacked_inputs(rows, impressions.inputs)
+        read_packed_values(rows, self.inputs, impressions.inputs)
+
         if self.labels:
             from trilith.model.recommender.further_labels import read_further_labels
 
-            found.labels[:] = read_further_labels(rows, found.clicks, self.labels)
-        return found
+            impressions.labels[:] = read_further_labels(rows, impressions.clicks, self.labels)
+        return impressions
 
     def _read_unpacked_inputs(self, rows: InputRows, out: F32) -> None:
         """Read the model inputs into `out` from a log with one column per input, as in Kafka. Reject invalid rows."""

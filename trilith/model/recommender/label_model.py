@@ -1,4 +1,8 @@
-"""Predict a feed's further labels, each by a stacked regression on its smoothed means (docs/design/retrieval.md#value)."""
+"""Predict a feed's further labels, such as purchases or revenue (docs/design/retrieval.md#value).
+
+Each label is summed in groups of impressions: by item, attribute value, context and user. A group's lift is how far
+its smoothed mean lies above the overall mean. A fixed sum of lifts gives a first logit, which a regression corrects.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +46,16 @@ if TYPE_CHECKING:
     from trilith.model.recommender.further_labels import FurtherLabel
     from trilith.ps.optimizers.links import Link
 
+# The number of one-split decision trees that a regression fits besides its linear terms.
 _STUMPS = 32
 # Before any training, the weights of the item's mean and of an attribute's. The latter sum to at most 1.
-_OF_ITEM, _OF_ATTRIBUTE = 0.6, 0.3
+_ITEM_WEIGHT = 0.6
+_ATTRIBUTE_WEIGHT = 0.3
 # A mean is smoothed with as much evidence as this many positives of a binary label give.
 _SMOOTHING = 2
+# These bounds keep logarithms and log odds finite.
 _LEAST_PROBABILITY = 1e-5
+_LARGEST_PROBABILITY = 0.99
 
 
 class Pairs(NamedTuple):
@@ -68,11 +76,14 @@ class Pairs(NamedTuple):
 class _Sums(NamedTuple):
     """One label's sums for some pairs.
 
-    overall: Its two overall rows. shared, places: The rows of the distinct groups, and each member's index among them.
+    overall: The row of all impressions.
+    logs: The row of the logarithms of all amounts.
+    shared, places: The rows of the distinct groups that users share, and each member's index among them.
     of_users, tags: The count and total, and the tag, for each member of the users' groups.
     """
 
     overall: F64
+    logs: F64
     shared: F64
     places: I64
     of_users: F64
@@ -88,7 +99,9 @@ class _Scale:
         self._link = link
         self._mean: float = total / count
         if link == "identity":
-            self._unit = math.sqrt(max(squares / count - self._mean**2, 1e-12 * squares / count))
+            variance = squares / count - self._mean**2
+            least_variance = 1e-12 * squares / count  # keeps the unit of a constant label positive
+            self._unit = math.sqrt(max(variance, least_variance))
             self._smoothing = 2 * _SMOOTHING * count / nonzero
         else:
             # Rare labels and heavy tails both need more labels for the same precision.
@@ -105,7 +118,7 @@ class _Scale:
         """Return the logits of pairs of which nothing is known."""
         if self._link != "logit":
             return np.zeros(len(counts))
-        rates = np.minimum(self._mean * counts, 0.99)
+        rates = np.minimum(self._mean * counts, _LARGEST_PROBABILITY)
         return np.asarray(np.log(rates / (1 - rates)))
 
     def targets(self, labels: F64, counts: F64) -> tuple[F32, F32 | None]:
@@ -125,7 +138,7 @@ class _Scale:
 
 
 class LabelModel:
-    """The inputs, predictions and training of the further labels. It knows no weights of a value. Thread-safe."""
+    """Predicts and trains the further labels, independently of the formula that combines them. Thread-safe."""
 
     def __init__(self, affinities: Affinities, extra_inputs: Sequence[str] = ()) -> None:
         """Count labels in the groups in which `affinities` counts clicks, and by item and by user."""
@@ -133,6 +146,7 @@ class LabelModel:
         self._state = state = affinities.state
         self.labels = state.further_labels
         self._salts = np.array([label.salt for label in self.labels], np.uint64)
+
         attributes = [attribute.name for attribute in affinities.attributes]
         rates = affinities.click_inputs[: len(affinities.click_inputs) - len(state.numbers)]
         means = ["item", *(rate.name for rate in rates), "user"]
@@ -144,9 +158,11 @@ class LabelModel:
             *extra_inputs,
         )
         self._columns = np.arange(len(self._names))
+
         self._weights = np.zeros(len(means))
-        self._weights[0] = _OF_ITEM
-        self._weights[1 : 1 + len(attributes)] = min(_OF_ATTRIBUTE, 1 / max(len(attributes), 1))
+        self._weights[0] = _ITEM_WEIGHT
+        self._weights[1 : 1 + len(attributes)] = min(_ATTRIBUTE_WEIGHT, 1 / max(len(attributes), 1))
+
         # The row of all labels, and that of the logarithms of the amounts.
         self._overall_keys = np.append(state.global_row_key("all"), state.global_row_key("logs"))
         self._reset_keys = state.global_row_key("resets") ^ self._salts
@@ -155,7 +171,7 @@ class LabelModel:
         parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
         linear = tuple(self._columns.tolist())
         shapes = {}
-        numbers = tuple(at for at in linear if self._names[at].startswith("value of "))
+        numbers = tuple(column for column in linear if self._names[column].startswith("value of "))
         for label in self.labels:
             optimizer = FeedRegression(
                 len(linear), linear, _STUMPS, label.spec.loss.link, is_eager=True, numbers=numbers
@@ -170,69 +186,75 @@ class LabelModel:
         groups = self._user_groups(pairs)
         predictions = np.zeros((len(pairs.users), len(self.labels)), np.float32)
         salts = self._current_salts(pull)
-        for at, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
-            if sums.overall[0, NONZERO]:
-                label = self.labels[at]
-                scale = _Scale(label.spec.loss.link, sums.overall[0])
-                inputs, logits = self._inputs(at, pairs, groups, scale, sums)
+        for index, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
+            if sums.overall[NONZERO]:
+                label = self.labels[index]
+                scale = _Scale(label.spec.loss.link, sums.overall)
+                inputs, logits = self._inputs(index, pairs, groups, scale, sums)
                 add_terms_to_logits(inputs, self._columns, dense[_variable_name(label)], logits)
-                predictions[:, at] = scale.predictions(logits, _counts(label, pairs))
+                predictions[:, index] = scale.predictions(logits, _counts(label, pairs))
         return predictions
 
     def train(
         self, pairs: Pairs, labels: F32, pull: Pull, weights: F32 | None = None
     ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
         """Return the pushes for the regressions and the unweighted sums. `labels` is float32[n, labels], or NaN."""
-        groups = self._user_groups(pairs)
-        sharing = pairs.groups.pairs
-        owning = groups.pairs
+        user_groups = self._user_groups(pairs)
         amounts = np.nan_to_num(labels.T.astype(np.float64))
-        stored = self._pull_sums(self._overall_keys, self._current_salts(pull), pull)
-        resets = np.zeros_like(stored[:, 0])
-        resets[:, COUNT] = [*map(has_early_outlier, amounts, stored[:, 0], stored[:, 1])]
+        resets = self._reset_entries(amounts, pull)
         salts = self._current_salts(pull, resets[:, COUNT])
+
         samples = {}
         updates = [{LABEL_SUMS: StateUpdate(self._reset_keys, resets.view(np.float32))}]
-        for at, sums in enumerate(self._read_sums(pairs, groups, salts, pull)):
-            label = self.labels[at]
-            is_known = ~np.isnan(labels[:, at])
+        for index, sums in enumerate(self._read_sums(pairs, user_groups, salts, pull)):
+            label = self.labels[index]
+            is_known = ~np.isnan(labels[:, index])
             if not is_known.any():
                 continue
+
             counts = _counts(label, pairs)
-            values, logs = limit_amounts(amounts[at], sums.overall[1])
+            values, logs_entry = limit_amounts(amounts[index], sums.logs)
             entries = label_entries(counts, values)
-            total = entries[is_known].sum(axis=0)
-            if sums.overall[0, NONZERO] or total[NONZERO]:
-                scale = _Scale(label.spec.loss.link, sums.overall[0] + total)
-                # An amount's inputs must not depend on this batch's labels. Large labels would raise the overall mean and
-                # lower every lift, so the regression would learn that groups with low means earn more.
-                # A binary label has no large values, and a cold feed earned less if its mean left out the batch.
-                earlier = scale
-                if sums.overall[0, NONZERO] and label.spec.loss.link != "logit":
-                    earlier = _Scale(label.spec.loss.link, sums.overall[0])
-                inputs, logits = self._inputs(at, pairs, groups, earlier, sums)
-                targets, importance = scale.targets(values[is_known], counts[is_known])
+            overall_entry = entries[is_known].sum(axis=0)
+
+            has_occurred = sums.overall[NONZERO] or overall_entry[NONZERO]
+            if has_occurred:
+                input_scale, target_scale = _training_scales(label, sums.overall, overall_entry)
+                inputs, logits = self._inputs(index, pairs, user_groups, input_scale, sums)
+                targets, importance = target_scale.targets(values[is_known], counts[is_known])
                 if weights is not None:
                     importance = weights[is_known] * (1 if importance is None else importance)
                 samples[_variable_name(label)] = pack_examples(
                     inputs[is_known], self._columns, logits[is_known], targets, importance
                 )
-            shared = np.flatnonzero(is_known[sharing])
-            keys = np.append(self._overall_keys, pairs.groups.keys[shared]) ^ salts[at]
-            added = np.vstack([total, logs, entries[sharing[shared]]])
+
+            # Add the known labels to the two overall rows, and to the groups that all users share.
+            members = np.flatnonzero(is_known[pairs.groups.pairs])
+            keys = np.append(self._overall_keys, pairs.groups.keys[members]) ^ salts[index]
+            added = np.vstack([overall_entry, logs_entry, entries[pairs.groups.pairs[members]]])
             updates.append({LABEL_SUMS: StateUpdate(keys, added.view(np.float32))})
-            owned = (is_known & ~is_anonymous(pairs.users))[owning]
-            added = np.column_stack([sums.tags, entries[owning, :2]])[owned]
-            updates.append(
-                {USER_LABELS: StateUpdate(pairs.users[owning[owned]], added.astype(np.float32))}
-            )
+
+            # A user's groups keep only the count and the total.
+            is_counted = (is_known & ~is_anonymous(pairs.users))[user_groups.pairs]
+            users = pairs.users[user_groups.pairs[is_counted]]
+            added = np.column_stack([sums.tags, entries[user_groups.pairs, : TOTAL + 1]])[
+                is_counted
+            ]
+            updates.append({USER_LABELS: StateUpdate(users, added.astype(np.float32))})
         return samples, updates
+
+    def _reset_entries(self, amounts: F64, pull: Pull) -> F64:
+        """Return an entry for each label's reset counter, whose count is 1 if the label's sums hold an outlier."""
+        stored = self._pull_sums(self._overall_keys, self._current_salts(pull), pull)
+        entries = np.zeros_like(stored[:, 0])
+        for index, (overall, logs) in enumerate(stored):
+            entries[index, COUNT] = has_early_outlier(amounts[index], overall, logs)
+        return entries
 
     def occurrences(self, pull: Pull) -> F64:
         """Return how often each label has recently been other than 0."""
-        return self._pull_sums(self._overall_keys[:1], self._current_salts(pull), pull)[
-            :, 0, NONZERO
-        ]
+        sums = self._pull_sums(self._overall_keys[:1], self._current_salts(pull), pull)
+        return sums[:, 0, NONZERO]
 
     def list_update(
         self, items: U64, outcomes: Outcomes, added: StateUpdate | None, pull: Pull
@@ -247,9 +269,10 @@ class LabelModel:
             keys = (items ^ salts[:, None]).ravel().view(np.int64)
             entries, places = matching_key_indices(keys, added.fids.view(np.int64))
             np.add.at(totals, places, as_float64(added.rows)[entries, TOTAL])
-        labels, at = np.divmod(np.flatnonzero(totals > 0), len(items))
-        listed = fids_to_values(items[at])
-        scores = HighCtrItems.list_scores(totals[totals > 0], at, outcomes)
+
+        labels, item_rows = np.divmod(np.flatnonzero(totals > 0), len(items))
+        listed = fids_to_values(items[item_rows])
+        scores = HighCtrItems.list_scores(totals[totals > 0], item_rows, outcomes)
         lists = self._state.high_ctr_list_keys[listed % 2] ^ salts[labels]
         return StateUpdate(lists, pack_entries(listed + 1, scores))
 
@@ -260,17 +283,18 @@ class LabelModel:
         lists = as_float64(pull({PROMISING: keys.ravel()})[PROMISING]).reshape(len(keys), -1, 2)
         labels, cells = np.nonzero(lists[..., 0])
         listed, scores = lists[labels, cells].T
+
         items, places = np.unique(listed.astype(np.int64) - 1, return_inverse=True)
-        values = np.bincount(
-            places, np.take(weights, labels) * np.exp2(scores - scores.max(initial=0))
-        )
+        # A score is the log2 of a total per view. Subtracting the largest one avoids an overflow.
+        per_view = np.exp2(scores - scores.max(initial=0))
+        values = np.bincount(places, np.take(weights, labels) * per_view)
         return items[np.argsort(-values, kind="stable")[: np.count_nonzero(values > 0)]]
 
     def _user_groups(self, pairs: Pairs) -> Groups:
         """Return the groups within the users' rows: all of a user's pairs, and those with each attribute value."""
         ends = pairs.groups.ends[: 1 + len(self.affinities.attributes)]
         keys = pairs.groups.keys[: ends[-1]].copy()
-        keys[: ends[0]] = 0
+        keys[: ends[0]] = 0  # the groups by item become one group
         return Groups(
             keys, pairs.groups.pairs[: len(keys)], pairs.groups.parents[: len(keys)], ends
         )
@@ -278,39 +302,68 @@ class LabelModel:
     def _current_salts(self, pull: Pull, new_resets: F64 | int = 0) -> U64:
         """Return the salt of each label's keys, which changes with every reset."""
         resets = as_float64(pull({LABEL_SUMS: self._reset_keys})[LABEL_SUMS])[:, COUNT] + new_resets
-        salts: U64 = self._salts * (2 * resets + 1).astype(np.uint64) & np.uint64(IDENTITY_MASK)
+        odd_factors = (2 * resets + 1).astype(np.uint64)
+        salts: U64 = (self._salts * odd_factors) & np.uint64(IDENTITY_MASK)
         return salts
 
     def _pull_sums(self, keys: U64, salts: U64, pull: Pull) -> F64:
+        """Return each label's rows of @label_sums for some keys, as float64[labels, keys, 4]."""
         rows = pull({LABEL_SUMS: (keys ^ salts[:, None]).ravel()})[LABEL_SUMS]
         return as_float64(rows).reshape(len(self.labels), len(keys), -1)
 
-    def _read_sums(self, pairs: Pairs, groups: Groups, salts: U64, pull: Pull) -> Iterator[_Sums]:
+    def _read_sums(
+        self, pairs: Pairs, user_groups: Groups, salts: U64, pull: Pull
+    ) -> Iterator[_Sums]:
         """Yield each label's sums, given the users' groups."""
         distinct, places = distinct_ids(fids_to_values(pairs.groups.keys))
         keys = np.concatenate([self._state.item_fids(distinct), self._overall_keys])
+
         users = np.array(sorted({*pairs.users.tolist()}), np.uint64)
         user_rows = pull({USER_LABELS: users})[USER_LABELS]
-        owners = users.searchsorted(pairs.users).take(groups.pairs)
-        for at, rows in enumerate(self._pull_sums(keys, salts, pull)):
-            tags = user_tags(groups.keys ^ salts[at], len(pairs.users), at)
+        owners = users.searchsorted(pairs.users).take(user_groups.pairs)
+
+        for index, rows in enumerate(self._pull_sums(keys, salts, pull)):
+            tags = user_tags(user_groups.keys ^ salts[index], len(pairs.users), index)
             of_users = read_user_sums(user_rows, owners, tags).astype(np.float64)
-            yield _Sums(rows[-2:], rows[:-2], places, of_users, tags)
+            yield _Sums(
+                overall=rows[-2],
+                logs=rows[-1],
+                shared=rows[:-2],
+                places=places,
+                of_users=of_users,
+                tags=tags,
+            )
 
     def _inputs(
-        self, at: int, pairs: Pairs, groups: Groups, scale: _Scale, sums: _Sums
+        self, index: int, pairs: Pairs, user_groups: Groups, scale: _Scale, sums: _Sums
     ) -> tuple[F32, F32]:
         """Return the inputs of one label's regression, and the logits that it corrects."""
-        counts = _counts(self.labels[at], pairs)
+        counts = _counts(self.labels[index], pairs)
         shared = pairs.groups.means(scale.lifts(sums.shared).take(sums.places))
-        means = np.concatenate([shared, groups.means(scale.lifts(sums.of_users))]).T.copy()
-        extra = () if pairs.extra is None else (pairs.extra[:, 1 + at : 2 + at],)
+        means = np.concatenate([shared, user_groups.means(scale.lifts(sums.of_users))]).T.copy()
+
+        # The scorer's first logit is the click's. The slice is empty if it has no others.
+        extra = () if pairs.extra is None else (pairs.extra[:, 1 + index : 2 + index],)
         numbers = pairs.numbers
-        if self.labels[at].spec.loss.link != "identity":
+        if self.labels[index].spec.loss.link != "identity":
             numbers = self.affinities.compress_numbers(numbers)
         inputs = np.column_stack([means, np.log(counts), numbers.T, *extra])
         logits = means @ self._weights + scale.offsets(counts)
         return np.ascontiguousarray(inputs, np.float32), logits.astype(np.float32)
+
+
+def _training_scales(label: FurtherLabel, stored: F64, added: F64) -> tuple[_Scale, _Scale]:
+    """Return the scales of a batch's inputs and of its targets, given the label's overall row and the batch's entry.
+
+    An amount's inputs must not depend on this batch's labels. Large labels would raise the overall mean and
+    lower every lift, so the regression would learn that groups with low means earn more.
+    A binary label has no large values, and a cold feed earned less if its mean left out the batch.
+    """
+    link = label.spec.loss.link
+    with_batch = _Scale(link, stored + added)
+    if stored[NONZERO] and link != "logit":
+        return _Scale(link, stored), with_batch
+    return with_batch, with_batch
 
 
 def _counts(label: FurtherLabel, pairs: Pairs) -> F64:

@@ -28,16 +28,23 @@ if TYPE_CHECKING:
     from trilith.model.recommender.exposure import Exposure
     from trilith.ps.table.spec import TableSpec
 
-LABEL_SUMS, USER_LABELS = "@label_sums", "@user_labels"
+LABEL_SUMS = "@label_sums"
+USER_LABELS = "@user_labels"
+
 # The float64 columns of @label_sums. COUNT is the number of labels, or that of their expected clicks.
 COUNT, TOTAL, SQUARES, NONZERO = range(4)
 # A row fades beyond this many labels other than 0, so a rare label is remembered for longer.
 _HORIZON = 2_000
+
 # A user's row has cells of a tag, a count and a total. The first cells hold the overall sums of the labels.
-_CELLS, _OVERALL_CELLS = 256, 16
+_CELLS = 256
+_OVERALL_CELLS = 16
+
 # An amount is limited to this factor above the geometric mean, or with enough amounts, to this many standard
 # deviations of their logarithms if that is more.
-_LARGEST_FACTOR, _LARGEST_DEVIATIONS, _ENOUGH_AMOUNTS = 50, 4, 32
+_LARGEST_FACTOR = 50
+_LARGEST_DEVIATIONS = 4
+_ENOUGH_AMOUNTS = 32
 # An amount that exceeds the limit by this factor is taken for an error, and counts as a typical one.
 _GROSS = 100
 
@@ -46,7 +53,8 @@ _GROSS = 100
 class AddLabels(EntryRule):
     """Adds entries to rows of the same layout."""
 
-    name, entry_width = "add labels", 8
+    name = "add labels"
+    entry_width = 8
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         sums = as_float64(rows)
@@ -58,17 +66,22 @@ class AddLabels(EntryRule):
 class AddUserLabels(EntryRule):
     """Adds a count and a total to the cell of a tag. A new tag replaces the one that had its cell."""
 
-    name, entry_width = "add labels of a user", 3
+    name = "add labels of a user"
+    entry_width = 3
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         cells = rows.reshape(-1, 3)
         tags = entries[:, 0]
-        at = places * _CELLS + tags.astype(np.int64) % _CELLS
-        before = cells[at, 0]
-        cells[at, 0] = tags
-        cells[at[cells[at, 0] != before], 1:] = 0
-        is_kept = cells[at, 0] == tags
-        np.add.at(cells[:, 1:], at[is_kept], entries[is_kept, 1:])
+        targets = places * _CELLS + tags.astype(np.int64) % _CELLS
+
+        old_tags = cells[targets, 0]
+        cells[targets, 0] = tags
+        is_replaced = cells[targets, 0] != old_tags
+        cells[targets[is_replaced], 1:] = 0
+
+        # If several tags of this push share a cell, only the one that was written last counts.
+        is_kept = cells[targets, 0] == tags
+        np.add.at(cells[:, 1:], targets[is_kept], entries[is_kept, 1:])
 
 
 def label_table_specs(exposure: Exposure, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
@@ -86,11 +99,15 @@ def label_entries(counts: F64, labels: F64) -> F64:
 
 
 def user_tags(hashes: U64, overall: int, label: int) -> I64:
-    """Return the tags of some groups, which fit a float32. The first `overall` are the label's overall group."""
+    """Return the tags of some groups. The first `overall` hashes stand for the label's overall group.
+
+    A tag has a 16-bit fingerprint and an 8-bit cell index, so a float32 holds it exactly.
+    """
     numbers = hashes.view(np.int64)
     cells = _OVERALL_CELLS + numbers % (_CELLS - _OVERALL_CELLS)
     cells[:overall] = label % _OVERALL_CELLS
-    return (numbers >> 32 & 0xFFFF) * _CELLS + cells
+    fingerprints = (numbers >> 32) & 0xFFFF
+    return fingerprints * _CELLS + cells
 
 
 def read_user_sums(rows: F32, places: I64, tags: I64) -> F32:
@@ -116,6 +133,7 @@ def limit_amounts(amounts: F64, logs: F64) -> tuple[F64, F64]:
     entry = _log_entry(amounts)
     if not entry[COUNT]:
         return amounts, entry
+
     typical, limit = _typical_and_limit(logs if logs[COUNT] >= _ENOUGH_AMOUNTS else logs + entry)
     limits = np.where(np.abs(amounts) > _GROSS * limit, typical, limit)
     return amounts.clip(-limits, limits), entry
@@ -126,6 +144,7 @@ def has_early_outlier(amounts: F64, sums: F64, logs: F64) -> bool:
     if not 0 < logs[COUNT] < _ENOUGH_AMOUNTS:
         return False
     _, limit = _typical_and_limit(logs + _log_entry(amounts))
+    # Test whether the root mean square of the stored amounts exceeds the limit.
     return bool(math.sqrt(sums[SQUARES]) > math.sqrt(sums[NONZERO]) * limit)
 
 
@@ -135,6 +154,7 @@ def _log_entry(amounts: F64) -> F64:
 
 
 def _typical_and_limit(logs: F64) -> tuple[float, float]:
+    """Return the geometric mean of the amounts, and the largest amount that is no outlier."""
     count, total, squares, _ = logs
     margin = math.log(_LARGEST_FACTOR)
     if count >= _ENOUGH_AMOUNTS:

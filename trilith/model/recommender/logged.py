@@ -8,6 +8,7 @@ WAIT = "@wait_s"
 # Integer: the number of items in the server's catalog.
 CATALOG = "@catalog_items"
 # Any model logs these if an A/B test assigned the request: its arm, and a random group of its user or request ID.
-AB_ARM, AB_GROUP = "ab_arm", "ab_group"
+AB_ARM = "ab_arm"
+AB_GROUP = "ab_group"
 # String, which the joiner adds: the deferred label whose final value the record has.
 FINAL_LABEL = "tally_label"

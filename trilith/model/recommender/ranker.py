@@ -24,13 +24,18 @@ RANKER = "ranker"
 # The requests of one optimizer step.
 STEP_REQUESTS = 8
 _HIDDEN = 64
-_LEARNING_RATE, _FIRST_SQUARES = np.float32(0.1), 0.1
+_LEARNING_RATE = np.float32(0.1)
+_INITIAL_DEVIATION = 0.2
+# The initial and smallest value of AdaGrad's sums of squared gradients.
+_FIRST_SQUARES = 0.1
 # Old gradients fade, so that the ranker keeps adapting.
-_KEPT = np.float32(0.9999)
+_SQUARES_DECAY = np.float32(0.9999)
+# The softmax limits its exponents, so that no probability underflows.
+_LOWEST_EXPONENT = -30
 
 
 class Ranker:
-    """A linear model plus one hidden layer. Its dense variable has one row for each input and three more.
+    """A linear model plus one hidden ReLU layer. Its dense variable has two rows, and one more for each input.
 
     A row holds an input's hidden weights and linear weight, and then their sums of squared gradients. The first
     row is the output layer, and the second the hidden layer's bias.
@@ -39,18 +44,26 @@ class Ranker:
     def __init__(self, inputs: Sequence[RankerInput]) -> None:
         self._names = [feature.name for feature in inputs]
         self._is_optional = np.array([False, False, *(feature.is_optional for feature in inputs)])
-        settings = np.array([feature[1:4] for feature in inputs], np.float32)
+
+        # The shifts and divisors that compute (log2(value + floor) - middle) / scale.
+        settings = np.array(
+            [(feature.floor, feature.middle, feature.scale) for feature in inputs], np.float32
+        )
         floors, centers, scales = settings.T.copy()
         self._before_log = floors, np.ones_like(floors)
         self._after_log = -centers, scales
 
     def dense_shape(self, seed: int) -> DenseShape:
         initial = np.zeros((2 + len(self._names), 2, _HIDDEN + 1), np.float32)
+        weights = initial[:, 0]
+        squares = initial[:, 1]
+
         random = np.random.default_rng(seed)
         drawn = np.flatnonzero(~self._is_optional)
-        initial[drawn, 0, :_HIDDEN] = random.normal(0, 0.2, (len(drawn), _HIDDEN))
-        initial[0, 0] /= 2
-        initial[:, 1] = _FIRST_SQUARES
+        weights[drawn, :_HIDDEN] = random.normal(0, _INITIAL_DEVIATION, (len(drawn), _HIDDEN))
+        weights[0] /= 2  # the output layer
+        squares[:] = _FIRST_SQUARES
+
         flat = initial.reshape(len(initial), -1)
         parts = ((("", 2), *((name, 1) for name in self._names)), None)
         return DenseShape(flat.shape, parts=parts, optimizer=Sgd(learning_rate=1.0), initial=flat)
@@ -75,35 +88,41 @@ class Ranker:
         """
         scores = np.empty(x.shape[1], np.float32)
         for first in range(0, len(targets), STEP_REQUESTS):
-            part = slice(first, first + STEP_REQUESTS)
+            requests = slice(first, first + STEP_REQUESTS)
             bounds = offsets[first : first + STEP_REQUESTS + 1]
-            own = slice(bounds[0], bounds[-1])
-            scores[own], hidden = self._forward(parameters, x[:, own])
-            is_found = targets[part] >= 0
-            if is_found.any():
-                slopes = softmax(scores[own], bounds - bounds[0])
-                slopes[targets[part][is_found] - bounds[0]] -= 1
-                slopes *= np.repeat(weights[part] * is_found, np.diff(bounds))
-                self._adagrad_step(parameters, x[:, own], hidden, slopes)
+            candidates = slice(bounds[0], bounds[-1])
+            scores[candidates], activations = self._forward(parameters, x[:, candidates])
+
+            has_target = targets[requests] >= 0
+            if has_target.any():
+                # The gradient of the cross-entropy is the softmax minus the one-hot target.
+                dscores = softmax(scores[candidates], bounds - bounds[0])
+                dscores[targets[requests][has_target] - bounds[0]] -= 1
+                dscores *= np.repeat(weights[requests] * has_target, np.diff(bounds))
+                self._adagrad_step(parameters, x[:, candidates], activations, dscores)
         return scores
 
     def _forward(self, parameters: F32, x: F32) -> tuple[F32, F32]:
-        both = parameters[1:, : _HIDDEN + 1].T @ x
-        hidden = np.maximum(both[:_HIDDEN], 0, out=both[:_HIDDEN])
-        return parameters[0, :_HIDDEN] @ hidden + both[_HIDDEN], both
+        """Return the scores, and float32[_HIDDEN + 1, n] with the hidden units followed by the linear term."""
+        activations = parameters[1:, : _HIDDEN + 1].T @ x
+        hidden = np.maximum(activations[:_HIDDEN], 0, out=activations[:_HIDDEN])
+        return parameters[0, :_HIDDEN] @ hidden + activations[_HIDDEN], activations
 
-    def _adagrad_step(self, parameters: F32, x: F32, both: F32, slopes: F32) -> None:
-        """Apply one AdaGrad step. `both` is the result of _forward(), and is overwritten."""
+    def _adagrad_step(self, parameters: F32, x: F32, activations: F32, dscores: F32) -> None:
+        """Apply one AdaGrad step. This overwrites `activations`, the second result of _forward()."""
         weights = parameters[:, : _HIDDEN + 1]
         squares = parameters[:, _HIDDEN + 1 :]
+
         gradient = np.zeros_like(weights)
-        gradient[0, :_HIDDEN] = both[:_HIDDEN] @ slopes
-        np.greater(both, 0, out=both, casting="unsafe")
-        both[_HIDDEN] = 1
-        gradient[1:] = (x * slopes) @ both.T
+        gradient[0, :_HIDDEN] = activations[:_HIDDEN] @ dscores
+        # Replace the activations by their derivatives: 0 or 1 for a ReLU, and 1 for the linear term.
+        np.greater(activations, 0, out=activations, casting="unsafe")
+        activations[_HIDDEN] = 1
+        gradient[1:] = (x * dscores) @ activations.T
         gradient[1:, :_HIDDEN] *= weights[0, :_HIDDEN]
+
         # The changes of concurrent workers, or a new input, could otherwise leave a sum at zero or below.
-        squares[:] = np.maximum(squares * _KEPT, _FIRST_SQUARES) + gradient * gradient
+        squares[:] = np.maximum(squares * _SQUARES_DECAY, _FIRST_SQUARES) + gradient * gradient
         weights -= _LEARNING_RATE * gradient / np.sqrt(squares)
 
 
@@ -113,6 +132,6 @@ def softmax(scores: F32, offsets: I64) -> F32:
     begins = offsets[:-1][lengths > 0]
     lengths = lengths[lengths > 0]
     shifted = scores - np.repeat(np.maximum.reduceat(scores, begins), lengths)
-    found: F32 = np.exp(np.maximum(shifted, -30))
-    found /= np.repeat(np.add.reduceat(found, begins), lengths)
-    return found
+    probabilities: F32 = np.exp(np.maximum(shifted, _LOWEST_EXPONENT))
+    probabilities /= np.repeat(np.add.reduceat(probabilities, begins), lengths)
+    return probabilities

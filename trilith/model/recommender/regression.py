@@ -24,8 +24,14 @@ class FeedRegression(StackedRegression):
     numbers: tuple[int, ...] = ()
 
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
-        for at in self.numbers:
-            values = samples[1 + INPUTS + at]
-            if not weights[INPUTS + at, MEAN] and len(known := values[values != MISSING]):
-                weights[INPUTS + at, MEAN] = known.clip(-LARGEST_INPUT, LARGEST_INPUT).mean()
+        for index in self.numbers:
+            term = INPUTS + index
+            if weights[term, MEAN]:
+                continue  # it is centered already
+
+            values = samples[1 + term]  # see pack_examples()
+            known = values[values != MISSING]
+            if len(known):
+                weights[term, MEAN] = known.clip(-LARGEST_INPUT, LARGEST_INPUT).mean()
+
         StackedRegression.merge(self, weights, state, samples)

@@ -63,19 +63,26 @@ class Requests:
     def from_rows(cls, users: U64, now_s: F64, histories: F32, version: object = None) -> Self:
         """Decode the users' rows of the @users table."""
         words = as_uint32(histories)
-        r, width = histories.shape
+        user_count, width = histories.shape
+
         # Decode at least two entries per user, because the model reads the time between the two latest events.
-        most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
-        most = min(most, (width - merges.HISTORY_HEAD) // merges.ENTRY)
-        entries = np.empty((3, r, most), np.int64)
-        events = np.empty((2, r), np.int64)
-        weights = np.empty((r, most), np.float32)
+        length = max([2, *words[merges.HISTORY_USED :: width].tolist()])
+        length = min(length, (width - merges.HISTORY_HEAD) // merges.ENTRY)
+
+        entries = np.empty((3, user_count, length), np.int64)
+        events = np.empty((2, user_count), np.int64)
+        weights = np.empty((user_count, length), np.float32)
         decode_histories(words, width, _WEIGHTS, entries.ravel(), weights.ravel(), events.ravel())
-        items = entries[0]
-        times_s = entries[1]
-        counts = entries[2]
         return cls(
-            users, now_s, items, times_s, counts, weights, events[0], events[1], None, version
+            users,
+            now_s,
+            items=entries[0],
+            times_s=entries[1],
+            counts=entries[2],
+            weights=weights,
+            events=events[0],
+            forgotten=events[1],
+            version=version,
         )
 
     def __len__(self) -> int:
@@ -99,6 +106,6 @@ def matching_key_indices(keys: I64, wanted: I64) -> tuple[I64, I64]:
     if not len(keys):
         return keys, keys
     order = np.argsort(keys)
-    at = order.take(np.searchsorted(keys[order], wanted), mode="clip")
-    found = np.flatnonzero(keys[at] == wanted)
-    return found, at[found]
+    places = order.take(np.searchsorted(keys[order], wanted), mode="clip")
+    matched = np.flatnonzero(keys[places] == wanted)
+    return matched, places[matched]

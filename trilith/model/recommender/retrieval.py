@@ -64,38 +64,52 @@ class RetrievedCandidates(NamedTuple):
         return self.x[1 : 1 + len(HALF_LIVES_S)]
 
 
+class _SharedFeedState(NamedTuple):
+    """The fields of FeedRequests that all requests of one model version share."""
+
+    version: object
+    promising: I64
+    arrivals: int
+
+
 class Retrieval:
     """A recommender's sources and ranker. They hold scratch memory, so this class is not thread-safe."""
 
     def __init__(self, state: RecommenderState, scored: Sequence[str] = ()) -> None:
         """Build the sources. `scored` names the labels for which a feed's scorer gives logits."""
         self.state = state
-        self.sources = [
-            built for source in SOURCES if (built := source(state)).inputs or built.click_inputs
-        ]
+        sources = (source_class(state) for source_class in SOURCES)
+        self.sources = [source for source in sources if source.inputs or source.click_inputs]
         inputs = [feature for source in self.sources for feature in source.inputs]
         self.ranker = Ranker(inputs)
+
         self.exposure = Exposure.from_feed_state(state)
         self.clicks = None if self.exposure is None else ClickModel(self.sources, scored)
         self.labels: LabelModel | None = None
         if state.further_labels:
             from trilith.model.recommender import label_model
 
-            self.labels = label_model.LabelModel(Affinities(state), ["logit"] if scored[1:] else [])
-        # The rows of the ranker's inputs come first.
+            scores_further_labels = len(scored) > 1
+            extra_inputs = ["logit"] if scores_further_labels else []
+            self.labels = label_model.LabelModel(Affinities(state), extra_inputs)
+
+        # The input matrix has a row of ones, the ranker's inputs, and then those that only the click model reads.
         self._ranker_row_count = 1 + len(inputs)
-        ranked = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()
-        others = np.cumsum(
-            [self._ranker_row_count, *(len(source.click_inputs) for source in self.sources)]
-        ).tolist()
-        self._width = others[-1]
-        self._rows = [
-            slice(*(ranked if source.inputs else others)[at : at + 2])
-            for at, source in enumerate(self.sources)
-        ]
+        self._rows: list[slice] = []
+        ranker_row = 1
+        click_row = self._ranker_row_count
+        for source in self.sources:
+            if source.inputs:
+                self._rows.append(slice(ranker_row, ranker_row + len(source.inputs)))
+            else:
+                self._rows.append(slice(click_row, click_row + len(source.click_inputs)))
+            ranker_row += len(source.inputs)
+            click_row += len(source.click_inputs)
+        self._width = click_row
+
         self.attributes = AttributeReader(state)
-        # A model version, with its promising items and its number of arrivals. Threads replace them together.
-        self._shared: tuple[object, I64, int] = None, np.empty(0, np.int64), 0
+        # This cache is one tuple, so that threads replace its fields together.
+        self._shared = _SharedFeedState(None, np.empty(0, np.int64), 0)
         self._totals_key = state.global_row_key("all")
 
     def total_event_weight(self, pull: Pull) -> float:
@@ -116,7 +130,7 @@ class Retrieval:
         for source in self.sources:
             yield from source.request_keys(requests, pull)
         if (exposure := self.exposure) is not None:
-            count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
+            count = item_arrival_count(pull({OUTCOMES: exposure.arrival_counter_key})[OUTCOMES])
             yield ARRIVALS, exposure.sampled_page_keys(_seeds(requests.users, requests), count)
             yield VIEWS, requests.users
 
@@ -128,26 +142,28 @@ class Retrieval:
         seeds: U64 | None = None,
         guests: U64 | None = None,
     ) -> Requests:
-        """Add what the sources of a feed need to the requests, if this is one, and return them.
+        """Set `requests.feed` if the job is a feed, and return the requests.
 
         seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
         """
         if (exposure := self.exposure) is None:
             return requests
+
         has_guests = guests is not None and len(guests) > 0
         users = np.append(requests.users, np.asarray(guests)) if has_guests else requests.users
         wanted = {VIEWS: users}
         version, promising, arrivals = self._shared
-        if version is None or version is not requests.version:
+        is_cached = version is not None and version is requests.version
+        if not is_cached:
             wanted[PROMISING] = self.state.high_ctr_list_keys
-            wanted[OUTCOMES] = exposure.global_counter_keys[1:]
+            wanted[OUTCOMES] = exposure.arrival_counter_key
         rows = pull(wanted)
-        if PROMISING in wanted:
-            listed = as_float64(rows[PROMISING]).reshape(-1, 2)
-            promising = listed[:, 0].take((-listed[:, 1]).argsort(kind="stable")).astype(np.int64)
-            promising = promising[promising > 0] - 1
+
+        if not is_cached:
+            promising = _items_by_score(rows[PROMISING])
             arrivals = item_arrival_count(rows[OUTCOMES])
-            self._shared = requests.version, promising, arrivals
+            self._shared = _SharedFeedState(requests.version, promising, arrivals)
+
         views = merge_histories(rows[VIEWS]) if has_guests else rows[VIEWS]
         if seeds is None:
             seeds = _seeds(users, requests)
@@ -169,34 +185,38 @@ class Retrieval:
         excluded, extra: More items to leave out, and to consider: identities, int64[r, any], or -1.
         include_had: Whether to keep the items that the users have had.
         """
-        none = np.empty((len(requests), 0), np.int64)
-        had = none if include_had else requests.excluded_items(repeats=self.state.repeats)
-        extra = none if extra is None else extra
-        most = extra.shape[1] + sum(source.max_candidates(requests, k) for source in self.sources)
-        excluded = (
-            had
-            if excluded is None or not excluded.size
-            else np.concatenate([had, excluded], axis=1)
+        no_items = np.empty((len(requests), 0), np.int64)
+        barred = no_items if include_had else requests.excluded_items(repeats=self.state.repeats)
+        if excluded is not None and excluded.size:
+            barred = np.concatenate([barred, excluded], axis=1)
+        if extra is None:
+            extra = no_items
+
+        capacity = extra.shape[1] + sum(
+            source.max_candidates(requests, k) for source in self.sources
         )
-        pool = CandidatePool(len(requests), most, excluded)
+        pool = CandidatePool(len(requests), capacity, barred)
         if extra.size:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
         listed = self._eligible_candidates(requests, pool, pull, include_had=include_had)
+
         x = np.empty((self._width, len(listed.items)), np.float32)
         supports = [
-            source.write_features(requests, listed, own, x[rows])
-            for source, own, rows in zip(self.sources, proposed, self._rows, strict=True)
+            source.write_features(requests, listed, proposal, x[rows])
+            for source, proposal, rows in zip(self.sources, proposed, self._rows, strict=True)
         ]
+
         ranked = x[: self._ranker_row_count]
+        # Only a feed reads `related`. Other jobs get a placeholder.
         related = ranked[0] if self.clicks is None else self.clicks.heuristic_relevance(ranked[1:])
         self.ranker.scale(ranked)
         return RetrievedCandidates(listed, ranked, supports, x, related)
 
-    def click_inputs(self, found: RetrievedCandidates, next_event: F32) -> F32:
+    def click_inputs(self, retrieved: RetrievedCandidates, next_event: F32) -> F32:
         """Return the click model's inputs for the candidates of a feed, given the ranker's scores."""
         assert self.clicks is not None  # noqa: S101  # the caller has a feed
-        return self.clicks.inputs(found.listed, found.feed_x, found.related, next_event)
+        return self.clicks.inputs(retrieved.listed, retrieved.feed_x, retrieved.related, next_event)
 
     def uncertainty(self, listed: Candidates) -> tuple[Outcomes, F64, Bool]:
         """Return the outcomes of a feed's candidates, the deviations of their log odds, and which are on trial."""
@@ -212,9 +232,8 @@ class Retrieval:
 
     def hidden_mask(self, users: U64, items: I64, pull: Pull) -> Bool:
         """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
-        return (
-            pull({SEEN: self.state.seen_item_keys(hidden_item_fids(users), items)})[SEEN][:, 0] > 0
-        )
+        keys = self.state.seen_item_keys(hidden_item_fids(users), items)
+        return pull({SEEN: keys})[SEEN][:, 0] > 0
 
     def _eligible_candidates(
         self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
@@ -224,27 +243,48 @@ class Retrieval:
         fids = self.state.item_fids(distinct)
         wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
         if (exposure := self.exposure) is not None:
-            wanted[OUTCOMES] = np.concatenate([fids, exposure.global_counter_keys[:1]])
+            wanted[OUTCOMES] = np.concatenate([fids, exposure.totals_key])
+
+        # The pool has excluded the items in the histories. Only users with older items need the @seen table.
         is_barred = np.zeros(places.shape, np.bool_)
-        if not (include_had or self.state.repeats) and max(requests.forgotten.tolist()) > 0:
+        excludes_seen = not (include_had or self.state.repeats)
+        if excludes_seen and max(requests.forgotten.tolist()) > 0:
             cells = ((places >= 0) & (requests.forgotten[:, None] > 0)).nonzero()
             wanted[SEEN] = self.state.seen_item_keys(requests.users[cells[0]], pool.items[cells])
+
         pulled = pull(wanted)
         if SEEN in wanted:
             is_barred[cells] = pulled[SEEN][:, 0]
         if self.state.hides:
             cells = (places >= 0).nonzero()
             is_barred[cells] |= self.hidden_mask(requests.users[cells[0]], pool.items[cells], pull)
+
         counts = as_float64(pulled[ITEMS])
         events = np.empty(places.size)
         out = np.empty((4, places.size), np.int64)
         offsets = np.zeros(len(places) + 1, np.int64)
         n = list_eligible(pool.items, places, counts, is_barred.ravel(), out, offsets, events)
         return Candidates(
-            *(out[0, :n], out[1, :n], out[2, :n], offsets, distinct, out[3, :n]),
-            *(counts[:-1], counts[-1], events[:n], self.attributes.read(distinct, pull)),
-            None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
+            items=out[0, :n],
+            requests=out[1, :n],
+            cells=out[2, :n],
+            offsets=offsets,
+            distinct=distinct,
+            places=out[3, :n],
+            counts=counts[:-1],
+            totals=counts[-1],
+            events=events[:n],
+            values=self.attributes.read(distinct, pull),
+            outcomes=None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
         )
+
+
+def _items_by_score(lists: F32) -> I64:
+    """Return the identities in some rows of the rule KeepBest, with the highest score first."""
+    entries = as_float64(lists).reshape(-1, 2)
+    order = (-entries[:, 1]).argsort(kind="stable")
+    stored_ids = entries[:, 0].take(order).astype(np.int64)
+    return stored_ids[stored_ids > 0] - 1
 
 
 def _seeds(users: U64, requests: Requests) -> U64:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Pull
     from trilith.ps.merge_rules import EntryRule
 
-_US = 1_000_000
+_US_PER_S = 1_000_000
 # The count of an item without recent records, which keeps its logarithm finite.
 _LEAST_COUNT = 0.1
 
@@ -83,8 +83,8 @@ class UserItemLog(RetrievalLog):
     @classmethod
     def from_spec(cls, spec: FeatureSpec) -> UserItemLog | None:
         """Return the log for the histories of the recommended item, or None if there are none."""
-        own = (feature for feature in spec.features if isinstance(feature, History))
-        histories = tuple(history for history in own if history.of == spec.recommended)
+        all_histories = (feature for feature in spec.features if isinstance(feature, History))
+        histories = tuple(history for history in all_histories if history.of == spec.recommended)
         return cls(_item_feature(spec), histories) if histories else None
 
     @property
@@ -100,8 +100,8 @@ class UserItemLog(RetrievalLog):
         is_known = ~is_anonymous(users)
         rows = np.tile(rows, len(self.key_features))[is_known]
         items = fids_to_values(batch.columns[self.item.name].fids[rows])
-        times_s = batch.event_ts_us[rows]
-        entries = history_entries(items, times_s // _US, np.ones(len(rows), np.float32))
+        times_s = batch.event_ts_us[rows] // _US_PER_S
+        entries = history_entries(items, times_s, np.ones(len(rows), np.float32))
         return StateUpdate(users[is_known], entries)
 
     def user_items(self, batch: Batch, row: int, pull: Pull) -> U64:
@@ -109,10 +109,13 @@ class UserItemLog(RetrievalLog):
         users = np.array([batch.columns[history.by].fids[row] for history in self.histories])
         stored = np.ascontiguousarray(pull({self.table: users})[self.table])
         items = Requests.from_rows(users, np.zeros(len(users)), stored).items
-        found = np.concatenate(
-            [own[: f.last] for own, f in zip(items, self.histories, strict=True)]
+        latest = np.concatenate(
+            [
+                user_items[: feature.last]
+                for user_items, feature in zip(items, self.histories, strict=True)
+            ]
         )
-        return found[found >= 0].astype(np.uint64) | slot_prefix(self.item.name, self.item.slot)
+        return latest[latest >= 0].astype(np.uint64) | slot_prefix(self.item.name, self.item.slot)
 
 
 @dataclass(frozen=True)
@@ -140,7 +143,8 @@ class SamplingShares(RetrievalLog):
     @classmethod
     def of_positives(cls, spec: FeatureSpec) -> SamplingShares:
         """Return the log of a job that draws negatives or has a retrieval loss."""
-        return cls(_item_feature(spec), *(spec.drawn or (0, DEFAULT_POOL)))
+        per_record, pool = spec.drawn or (0, DEFAULT_POOL)
+        return cls(_item_feature(spec), per_record, pool)
 
     @property
     def width(self) -> int:
@@ -156,14 +160,14 @@ class SamplingShares(RetrievalLog):
         return missing_fid(slot_prefix(self.item.name, self.item.slot))
 
     def update(self, batch: Batch, rows: I64) -> StateUpdate:
-        entries = pack_entries(batch.event_ts_us[rows] / _US, np.ones(len(rows)))
+        entries = pack_entries(batch.event_ts_us[rows] / _US_PER_S, np.ones(len(rows)))
         keys = np.append(
             batch.columns[self.item.name].fids[rows], np.full(len(rows), self._all_items_key)
         )
         return StateUpdate(keys, np.concatenate([entries, entries]))
 
     def logit_offsets(self, items: U64, pull: Pull) -> F32:
-        """Return what turns each item's logit into the logarithm of its probability to be the next item."""
+        """Return the offset that turns each item's logit into its log probability of being the next item."""
         return np.log(self.per_record * self.estimate(items, pull, items[:0])).astype(np.float32)
 
     def estimate(self, items: U64, pull: Pull, recent: U64) -> F64:
@@ -173,16 +177,18 @@ class SamplingShares(RetrievalLog):
         totals = rows[-1, COUNTS:] + len(recent)
         if not totals[0]:
             return np.full(len(items), 1 / max(self.per_record, 1))
+
         recent = np.sort(recent)
         counts = recent.searchsorted(items, "right") - recent.searchsorted(items) + _LEAST_COUNT
         ages_s = np.maximum(rows[-1, LATEST] - rows[:-1, LATEST], 0)
-        shares = (
-            rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S) + counts[:, None]
-        ) / totals
-        # Decayed counts with a sum of pool / 2 have the mean age of the pool. Mix the two that are nearest.
+        decayed = rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S)
+        shares = (decayed + counts[:, None]) / totals  # [items, half-lives]
+
+        # Decayed counts with a sum of pool / 2 have the mean age of the pool. Interpolate linearly between the
+        # two half-lives whose sums are nearest to that.
         indexes = np.arange(len(totals))
-        at = np.interp(np.log(self.pool / 2), np.log(totals), indexes)
-        mixed: F64 = shares @ np.maximum(1 - np.abs(indexes - at), 0)
+        ideal_index = np.interp(np.log(self.pool / 2), np.log(totals), indexes)
+        mixed: F64 = shares @ np.maximum(1 - np.abs(indexes - ideal_index), 0)
         return mixed
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -25,11 +25,14 @@ from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST
 from trilith.model.recommender.tables import (
     BEST,
     BEST_ITEMS,
+    HALF_LIFE_NAMES,
     HALF_LIVES_S,
     ITEMS,
     NEIGHBORS,
+    admission_scores,
     as_float64,
     pack_entries,
+    popularity_scores,
 )
 from trilith.model.recommender.vector_source import NearVectors
 from trilith.ps.merge_rules import as_uint32
@@ -43,10 +46,6 @@ if TYPE_CHECKING:
     from trilith.model.recommender.candidates import CandidatePool, Candidates, Events
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import RecommenderState
-
-_HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
-# The floor, middle and scale of an input that is a share of a list.
-_SHARE = (3e-4, -9, 2.5)
 
 
 def event_shares(counts: F64, totals: F64) -> F64:
@@ -76,17 +75,22 @@ class Popular(CandidateSource):
     """The items with the largest shares of recent events, summed over half-lives from 10 minutes to forever."""
 
     inputs = (
-        *(RankerInput(f"share {name}", 1e-6, -10, 3) for name in _HALF_LIVES),
-        RankerInput("age", 60, 18, 4),
-        RankerInput("time since the last event", 1, 13, 4),
+        *(
+            RankerInput(f"share {name}", floor=1e-6, middle=-10, scale=3)
+            for name in HALF_LIFE_NAMES
+        ),
+        RankerInput("age", floor=60, middle=18, scale=4),
+        RankerInput("time since the last event", floor=1, middle=13, scale=4),
     )
-    name, reason = "popular", "popular"
+    name = "popular"
+    reason = "popular"
+    # The number of candidates for a small k.
     _LIMIT = 50
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
         self._keys: U64 = np.concatenate(
-            [state.global_row_key(f"popular {n}") for n in _HALF_LIVES]
+            [state.global_row_key(f"popular {n}") for n in HALF_LIFE_NAMES]
         )
         self._totals_key = state.global_row_key("all")
         # The ranked items, and the model version that they were read from.
@@ -94,12 +98,11 @@ class Popular(CandidateSource):
         self._version: object = None
 
     def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
-        # The logarithm of a decayed count plus its time in half-lives keeps its order until the next event.
-        counts = events.counts
-        scores = np.log2(counts[:, COUNTS:] + 1e-9) + counts[:, LATEST, None] / HALF_LIVES_S
+        scores = popularity_scores(
+            events.counts[:, COUNTS:], events.counts[:, LATEST, None], HALF_LIVES_S
+        )
         best = as_float64(pull({BEST: self._keys})[BEST])
-        lowest = np.where(best[:, -2] > 0, best[:, 1::2].min(axis=1), -np.inf)
-        items, lists = np.nonzero(scores > lowest)
+        items, lists = np.nonzero(scores > admission_scores(best))
         entries = pack_entries(events.distinct[items] + 1, scores[items, lists])
         return {BEST: StateUpdate(self._keys[lists], entries)}
 
@@ -112,6 +115,7 @@ class Popular(CandidateSource):
         return (ITEMS, self.state.item_fids(items)), (ITEMS, self._totals_key)
 
     def max_candidates(self, requests: Requests, k: int) -> int:
+        # Spare candidates replace those that turn out to be seen items that have left the user's history.
         spare = 0 if self.state.repeats else min(max(requests.forgotten.tolist()), 2 * self._LIMIT)
         return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
@@ -119,10 +123,8 @@ class Popular(CandidateSource):
         if requests.version is None or requests.version is not self._version:
             items = _distinct_top_items(pull({BEST: self._keys})[BEST].tobytes())
             rows = pull({ITEMS: np.append(self.state.item_fids(items), self._totals_key)})[ITEMS]
-            self._ranked_items, self._version = (
-                items[_order_by_popularity(rows.tobytes())],
-                requests.version,
-            )
+            self._ranked_items = items[_order_by_popularity(rows.tobytes())]
+            self._version = requests.version
         pool.add(self._ranked_items[None], self.max_candidates(requests, k))
 
     def write_features(
@@ -131,9 +133,14 @@ class Popular(CandidateSource):
         del proposed
         shares = event_shares(listed.counts, listed.totals)
         means = np.empty(out.shape[1], np.float32)
-        pairs = listed.places, listed.requests
         write_popularity(
-            listed.counts.ravel(), shares.ravel(), *pairs, requests.now_s, out.ravel(), means
+            listed.counts.ravel(),
+            shares.ravel(),
+            listed.places,
+            listed.requests,
+            requests.now_s,
+            out.ravel(),
+            means,
         )
         return SourceSupport(means)
 
@@ -142,15 +149,18 @@ class OwnItems(CandidateSource):
     """The items in the user's history, if users repeat items. The inputs also describe the history itself."""
 
     inputs = (
-        RankerInput("own count", 1, 0, 1),
-        RankerInput("own nearness", 1 / 256, -8, 3),
-        RankerInput("own freshness", 2.0**-26, -26, 8),
-        RankerInput("own weight", 1, 0, 1),
-        RankerInput("pause", 1, 8, 6),
-        RankerInput("pause before", 1, 8, 6),
-        RankerInput("events", 1, 4, 2),
+        RankerInput("own count", floor=1, middle=0, scale=1),
+        RankerInput("own nearness", floor=1 / 256, middle=-8, scale=3),
+        RankerInput("own freshness", floor=2.0**-26, middle=-26, scale=8),
+        RankerInput("own weight", floor=1, middle=0, scale=1),
+        RankerInput("pause", floor=1, middle=8, scale=6),
+        RankerInput("pause before", floor=1, middle=8, scale=6),
+        RankerInput("events", floor=1, middle=4, scale=2),
     )
-    name, reason = "own items", "seen before"
+    name = "own items"
+    reason = "seen before"
+    # The first inputs describe the candidate, and the others the history.
+    _ITEM_INPUTS = 4
 
     def max_candidates(self, requests: Requests, k: int) -> int:
         del k
@@ -160,21 +170,52 @@ class OwnItems(CandidateSource):
         del pull
         if not self.state.repeats:
             return None
-        numbers = pool.add(requests.items, self.max_candidates(requests, k))
-        own, at = np.nonzero(numbers >= 0)
-        since_s = np.maximum(requests.now_s[own] - requests.times_s[own, at], 0)
-        values = np.zeros((4, *pool.items.shape), np.float32)
-        found = requests.counts[own, at], 1 / (1 + at), 1 / (1 + since_s), requests.weights[own, at]
-        values[:, own, numbers[own, at]] = found
-        return values.reshape(4, -1)
+
+        pool_columns = pool.add(requests.items, self.max_candidates(requests, k))
+        users, ages = np.nonzero(pool_columns >= 0)  # the latest item has the age 0
+        since_s = np.maximum(requests.now_s[users] - requests.times_s[users, ages], 0)
+        nearness = 1 / (1 + ages)
+        freshness = 1 / (1 + since_s)
+
+        values = np.zeros((self._ITEM_INPUTS, *pool.items.shape), np.float32)
+        values[:, users, pool_columns[users, ages]] = (
+            requests.counts[users, ages],
+            nearness,
+            freshness,
+            requests.weights[users, ages],
+        )
+        return values.reshape(self._ITEM_INPUTS, -1)
 
     def write_features(
         self, requests: Requests, listed: Candidates, proposed: F32 | None, out: F32
     ) -> SourceSupport:
-        out[:4] = 0 if proposed is None else proposed[:, listed.cells]
-        history = requests.items, requests.times_s, requests.events
-        write_pauses(*history, requests.now_s, listed.offsets, out[4:])
-        return SourceSupport(out[1].copy())
+        out[: self._ITEM_INPUTS] = 0 if proposed is None else proposed[:, listed.cells]
+        write_pauses(
+            requests.items,
+            requests.times_s,
+            requests.events,
+            requests.now_s,
+            listed.offsets,
+            out[self._ITEM_INPUTS :],
+        )
+        nearness = out[1]
+        return SourceSupport(nearness.copy())
+
+
+class _NeighborSums(NamedTuple):
+    """The result of Neighbors.propose(), and the first arguments of write_neighbor_inputs()."""
+
+    sums: F32  # [pool cells, SUMS]
+    causes: I32  # for each cell, the place in the history of the item that led to it
+    lists: F32  # the "after" and the "before" list of each distinct item in the histories
+    places: I64  # [r, h]: indices of those items, or -1
+
+
+def _neighbor_inputs(side: str) -> list[RankerInput]:
+    """Return the inputs that describe a candidate's shares of the "after" or "before" lists of the user's items."""
+    spans = ("last", "recent", "all", "second last")
+    shares = [RankerInput(f"{side} {span}", floor=3e-4, middle=-9, scale=2.5) for span in spans]
+    return [*shares, RankerInput(f"{side} roots", floor=0.01, middle=-3, scale=1.5)]
 
 
 class Neighbors(CandidateSource):
@@ -184,29 +225,32 @@ class Neighbors(CandidateSource):
     """
 
     inputs = (
-        *(
-            RankerInput(f"{side} {which}", *scaling)
-            for side in ("after", "before")
-            for which, scaling in (
-                *((name, _SHARE) for name in ("last", "recent", "all", "second last")),
-                ("roots", (0.01, -3, 1.5)),
-            )
-        ),
-        RankerInput("lists", 1, 1, 1),
-        RankerInput("evidence of the last item", 1, 4, 3),
+        *_neighbor_inputs("after"),
+        *_neighbor_inputs("before"),
+        RankerInput("lists", floor=1, middle=1, scale=1),
+        RankerInput("evidence of the last item", floor=1, middle=4, scale=3),
     )
-    name, reason = "neighbors", "after {}"
+    name = "neighbors"
+    reason = "after {}"
     relates_items = True
-    _LATEST_ITEMS, _LIMIT = 20, 128
+    # The number of a user's items whose lists are read.
+    _LATEST_ITEMS = 20
+    # The number of candidates for a small k.
+    _LIMIT = 128
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
         self._key_masks = state.neighbor_list_keys(np.arange(2))
+
+        # The scratch arrays of add_neighbor_candidates(): a hash table, and space for all neighbors of one request.
         most = 2 * self._LATEST_ITEMS * state.neighbors
         size = 1 << (2 * most).bit_length()
         self._scratch: tuple[I64, I32, I64, F32, I32, F32] = (
-            *(np.zeros(size, np.int64), np.empty(size, np.int32), np.empty(most, np.int64)),
-            *(np.empty(most * SUMS, np.float32), np.empty(most, np.int32)),
+            np.zeros(size, np.int64),
+            np.empty(size, np.int32),
+            np.empty(most, np.int64),
+            np.empty(most * SUMS, np.float32),
+            np.empty(most, np.int32),
             np.empty(most, np.float32),
         )
 
@@ -218,12 +262,11 @@ class Neighbors(CandidateSource):
     def max_candidates(self, requests: Requests, k: int) -> int:
         return max(self._candidate_limits(requests, k))
 
-    def propose(
-        self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
-    ) -> tuple[F32, I32, F32, I64]:
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> _NeighborSums:
         items, places = distinct_ids(requests.items[:, : self._LATEST_ITEMS])
         keys = items.view(np.uint64)[:, None] ^ self._key_masks
         rows = pull({NEIGHBORS: keys.ravel()})[NEIGHBORS]
+
         sums = np.zeros((pool.items.size, SUMS), np.float32)
         causes = np.zeros(pool.items.size, np.int32)
         add_neighbor_candidates(
@@ -241,10 +284,10 @@ class Neighbors(CandidateSource):
             sums.ravel(),
             causes,
         )
-        return sums, causes, rows, places
+        return _NeighborSums(sums, causes, rows, places)
 
     def write_features(
-        self, requests: Requests, listed: Candidates, proposed: tuple[F32, I32, F32, I64], out: F32
+        self, requests: Requests, listed: Candidates, proposed: _NeighborSums, out: F32
     ) -> SourceSupport:
         del requests
         strengths = np.empty(out.shape[1], np.float32)

@@ -38,23 +38,45 @@ from trilith.ps.state.tables import state_table_spec
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.base.arrays import F32, F64, I64, U32, U64
     from trilith.model.recommender.further_labels import FurtherLabel
     from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
 
-USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
-TRAILS, LOGINS, PROMISING = "@trails", "@logins", "@promising"
+USERS = "@users"
+SEEN = "@seen"
+NEIGHBORS = "@neighbors"
+ITEMS = "@items"
+BEST = "@best"
+TRAILS = "@trails"
+LOGINS = "@logins"
+PROMISING = "@promising"
+
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
+HALF_LIFE_NAMES = ("10m", "2h", "1d", "14d", "ever")
+# The imaginary events in the denominator of an item's share of all events, as in kernels.inputs.write_shares().
+PRIOR_EVENTS = 10
+# The entries of a list in @best or @promising.
 BEST_ITEMS = 128
+
+# The uint32 words of a history's entry: the time in seconds, the identity's low word, and a word that packs the
+# identity's high bits with the count and the weight's code.
+TIME_WORD, LOW_WORD, PACKED_WORD = range(merges.ENTRY)
+# A row of @logins begins with a 64-bit tag of its batch.
+LOGIN_TAG_WORDS = 2
+
+# Arbitrary bits, which derive the key of an item's "before" list and the ID of a user's hidden items.
+_BEFORE_SALT = 0x9E37_79B9_7F4B
+_HIDING_SALT = np.uint64(0xC2B2_AE3D_27D4)
 
 
 @dataclass(frozen=True)
 class AddNeighbors(EntryRule):
     """Adds weights to the entries of a list that fades with its own updates. A full list drops its lightest."""
 
-    name, entry_width = "add neighbors", 3
+    name = "add neighbors"
+    entry_width = 3
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat = entries.reshape(-1)
@@ -68,7 +90,8 @@ class AddNeighbors(EntryRule):
 class AddToHistory(EntryRule):
     """Keeps a user's latest distinct items, each with its latest time, its count and its largest weight."""
 
-    name, entry_width = "add to history", merges.ENTRY
+    name = "add to history"
+    entry_width = merges.ENTRY
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         merges.add_history_entries(as_uint32(rows), rows.shape[1], places, as_uint32(entries))
@@ -76,40 +99,55 @@ class AddToHistory(EntryRule):
 
 @dataclass(frozen=True)
 class MoveHistories(AddToHistory):
-    """Also takes two kinds of entries without a count, which apply before the others of their push.
+    """AddToHistory with two commands for logins, which apply before the ordinary entries of their push.
 
+    A command takes the place of an entry's packed word, which is otherwise larger because it includes a count.
     COUNT adds its first word to the number of events. REMOVE takes an entry out, unless it has changed since.
     """
 
-    COUNT, REMOVE = 0, 1
+    COUNT = 0
+    REMOVE = 1
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        words = rows.view(np.uint32)
-        given = entries.view(np.uint32)
-        counted, removed = (given[:, 2] == kind for kind in (self.COUNT, self.REMOVE))
-        if removed.any():
-            changed, at = np.unique(places[removed], return_inverse=True)
-            own = words[changed, merges.HISTORY_HEAD :].reshape(len(changed), -1, merges.ENTRY)
-            is_kept = np.arange(own.shape[1]) < words[changed, merges.HISTORY_USED, None]
-            found, cells = np.nonzero((own[at, :, :2] == given[removed, None, :2]).all(axis=2))
-            is_kept[at[found], cells] = False
-            own[~is_kept] = 0
-            order = np.argsort(~is_kept, kind="stable")[..., None]
-            kept = np.take_along_axis(own, order, axis=1)
-            words[changed, merges.HISTORY_HEAD :] = kept.reshape(len(changed), -1)
-            words[changed, merges.HISTORY_USED] = is_kept.sum(axis=1)
-            counts = kept[:, :, 2] >> merges.COUNT_SHIFT & merges.BYTE
-            words[changed, merges.HISTORY_EVENTS] = counts.sum(axis=1)
-        np.add.at(words[:, merges.HISTORY_EVENTS], places[counted], given[counted, 0])
-        others = ~(counted | removed)
-        super().add(rows, places[others], entries[others])
+        histories = rows.view(np.uint32)
+        words = entries.view(np.uint32)
+        is_count = words[:, PACKED_WORD] == self.COUNT
+        is_removal = words[:, PACKED_WORD] == self.REMOVE
+        is_ordinary = ~(is_count | is_removal)
+
+        if is_removal.any():
+            _remove_history_entries(histories, places[is_removal], words[is_removal])
+        np.add.at(histories[:, merges.HISTORY_EVENTS], places[is_count], words[is_count, 0])
+        super().add(rows, places[is_ordinary], entries[is_ordinary])
+
+
+def _remove_history_entries(histories: U32, places: I64, removals: U32) -> None:
+    """Remove the entry with the time and low word of removals[i] from histories[places[i]], in place."""
+    changed, row_of_removal = np.unique(places, return_inverse=True)
+    entries = histories[changed, merges.HISTORY_HEAD :].reshape(len(changed), -1, merges.ENTRY)
+
+    is_kept = np.arange(entries.shape[1]) < histories[changed, merges.HISTORY_USED, None]
+    is_equal = entries[row_of_removal, :, :PACKED_WORD] == removals[:, None, :PACKED_WORD]
+    matched, cells = np.nonzero(is_equal.all(axis=2))
+    is_kept[row_of_removal[matched], cells] = False
+
+    # Move the remaining entries to the front, in their order.
+    entries[~is_kept] = 0
+    order = np.argsort(~is_kept, kind="stable")[..., None]
+    kept = np.take_along_axis(entries, order, axis=1)
+    counts = (kept[:, :, PACKED_WORD] >> merges.COUNT_SHIFT) & merges.BYTE
+
+    histories[changed, merges.HISTORY_HEAD :] = kept.reshape(len(changed), -1)
+    histories[changed, merges.HISTORY_USED] = is_kept.sum(axis=1)
+    histories[changed, merges.HISTORY_EVENTS] = counts.sum(axis=1)
 
 
 @dataclass(frozen=True)
 class AddDecayed(EntryRule):
     """Adds events to counts that decay with each of HALF_LIVES_S."""
 
-    name, entry_width = "add decayed counts", 4
+    name = "add decayed counts"
+    entry_width = 4
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         merges.add_counts(
@@ -119,9 +157,13 @@ class AddDecayed(EntryRule):
 
 @dataclass(frozen=True)
 class KeepBest(EntryRule):
-    """Keeps the items with the highest scores, and each item's highest score."""
+    """Keeps the items with the highest scores, and each item's highest score.
 
-    name, entry_width = "keep best", 4
+    A row is a list of float64 pairs: an identity plus 1, or 0 if the entry is unused, and a score.
+    """
+
+    name = "keep best"
+    entry_width = 4
     may_fall = False
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
@@ -194,36 +236,44 @@ class RecommenderState:
     @property
     def high_ctr_list_keys(self) -> U64:
         """The keys of the two lists of promising items, which hold the even and the odd identities."""
-        return np.array([self.item_slot << IDENTITY_BITS | at for at in (1, 2)], np.uint64)
+        return np.array([self.item_slot << IDENTITY_BITS | number for number in (1, 2)], np.uint64)
 
     def table_specs(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables. Rows expire with the TTL of their user or item, given by slot."""
-        users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
+        items = {self.item_slot: ttl_s[self.item_slot]}
         guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
-        users |= guests
-        of_guests = [state_table_spec(LOGINS, 2 + self.history_width, Overwrite(), guests)]
+        users = {self.user_slot: ttl_s[self.user_slot]} | guests
         has_seen = self.hides or not self.repeats
-        of_guests += [state_table_spec(TRAILS, 2, Overwrite(), guests)] if has_seen else []
-        promising = state_table_spec(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
+
+        # Widths count float32 words, so a 64-bit value takes two.
         history_rule = MoveHistories() if guests else AddToHistory()
-        return [
-            state_table_spec(USERS, self.history_width, history_rule, users),
-            *(of_guests if guests else []),
-            *([state_table_spec(SEEN, 1, Overwrite(), users)] if has_seen else []),
-            state_table_spec(
-                NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items
-            ),
-            state_table_spec(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
-            state_table_spec(BEST, 4 * BEST_ITEMS, KeepBest(), items),
-            *([promising] if self.selection else []),
-        ]
+        specs = [state_table_spec(USERS, self.history_width, history_rule, users)]
+        if guests:
+            receipt_width = LOGIN_TAG_WORDS + self.history_width
+            specs.append(state_table_spec(LOGINS, receipt_width, Overwrite(), guests))
+        if guests and has_seen:
+            specs.append(state_table_spec(TRAILS, 2, Overwrite(), guests))
+        if has_seen:
+            specs.append(state_table_spec(SEEN, 1, Overwrite(), users))
+
+        neighbors_width = merges.LIST_HEAD + AddNeighbors.entry_width * self.neighbors
+        counts_width = 2 * (merges.COUNTS + len(HALF_LIVES_S))
+        list_width = KeepBest.entry_width * BEST_ITEMS
+        specs.append(state_table_spec(NEIGHBORS, neighbors_width, AddNeighbors(), items))
+        specs.append(state_table_spec(ITEMS, counts_width, AddDecayed(), items))
+        specs.append(state_table_spec(BEST, list_width, KeepBest(), items))
+        if self.selection:
+            specs.append(state_table_spec(PROMISING, list_width, KeepBestLatest(), items))
+        return specs
 
     def item_fids(self, identities: I64) -> U64:
         return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)
 
     def neighbor_list_keys(self, lists: I64) -> U64:
         """Return the keys of lists, each given as twice its item's identity, plus 1 for the "before" list."""
-        return self.item_fids(lists >> 1 ^ (lists & 1) * _BEFORE_SALT)
+        identities = lists >> 1
+        is_before = lists & 1
+        return self.item_fids(identities ^ (is_before * _BEFORE_SALT))
 
     def global_row_key(self, name: str) -> U64:
         """Return the key of a row that belongs to no item, such as the counts of all items, as uint64[1]."""
@@ -234,12 +284,26 @@ class RecommenderState:
         prefix = np.uint64(self.user_slot << IDENTITY_BITS)
         if self.guest_slot is None:
             return hash_id_pairs(users, items) | prefix
-        own = users & ~np.uint64(IDENTITY_MASK)
-        is_guest = own == self.guest_slot << IDENTITY_BITS
-        return hash_id_pairs(users, items) | np.where(is_guest, own, prefix)
+
+        # A guest's rows are in the guest's slot, so that they expire with its TTL.
+        slot_bits = users & ~np.uint64(IDENTITY_MASK)
+        is_guest = slot_bits == self.guest_slot << IDENTITY_BITS
+        return hash_id_pairs(users, items) | np.where(is_guest, slot_bits, prefix)
 
 
-_BEFORE_SALT, _HIDING_SALT = 0x9E37_79B9_7F4B, np.uint64(0xC2B2_AE3D_27D4)
+def popularity_scores(counts: F64, latest_s: F64, half_lives_s: F64 | float) -> F64:
+    """Return scores that order items by their decayed counts, given as of each item's latest event.
+
+    The score is log2(count) + time / half-life. Decay leaves this sum constant, so only an event changes it.
+    """
+    scores: F64 = np.log2(counts + 1e-9) + latest_s / half_lives_s
+    return scores
+
+
+def admission_scores(lists: F64) -> F64:
+    """Return the score that an item must exceed to enter each list of the rule KeepBest."""
+    is_full = lists[:, -2] > 0
+    return np.where(is_full, lists[:, 1::2].min(axis=1), -np.inf)
 
 
 def hidden_item_fids(users: U64) -> U64:
@@ -248,11 +312,10 @@ def hidden_item_fids(users: U64) -> U64:
 
 
 def hash_id_pairs(first: U64, second: I64) -> U64:
-    """Return 48-bit hashes of pairs of numbers."""
+    """Return 48-bit hashes of pairs of numbers, by rounds of multiplication and xorshift."""
     mixed = first * MULTIPLIERS[0]
-    mixed = (mixed ^ mixed >> np.uint64(29)) * MULTIPLIERS[1] + second.astype(
-        np.uint64
-    ) * MULTIPLIERS[2]
+    mixed = (mixed ^ mixed >> np.uint64(29)) * MULTIPLIERS[1]
+    mixed = mixed + second.astype(np.uint64) * MULTIPLIERS[2]
     mixed = (mixed ^ mixed >> np.uint64(32)) * MULTIPLIERS[0]
     identities: U64 = mixed >> np.uint64(64 - IDENTITY_BITS)
     return identities
@@ -266,7 +329,8 @@ def as_float64(rows: F32) -> F64:
 def pack_entries(first: I64 | F64, second: F64 | F32) -> F32:
     """Return entries for AddDecayed (times and weights) or KeepBest (identities plus 1, and scores)."""
     entries = np.empty((len(first), 2))
-    entries[:, 0], entries[:, 1] = first, second
+    entries[:, 0] = first
+    entries[:, 1] = second
     return entries.view(np.float32)
 
 
@@ -275,17 +339,21 @@ def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
     codes = np.clip(
         np.rint(np.log2(weights) * merges.CODES_PER_DOUBLING) + merges.UNIT_CODE, 0, merges.BYTE
     )
+    high_bits = items >> 32
+    count_of_one = 1 << merges.COUNT_SHIFT
+    weight_bits = codes.astype(np.int64) << merges.WEIGHT_SHIFT
+
     entries = np.empty((len(items), merges.ENTRY), np.uint32)
-    entries[:, 0], entries[:, 1] = times_s, items & 0xFFFF_FFFF
-    rest = items >> 32 | 1 << merges.COUNT_SHIFT
-    entries[:, 2] = rest | codes.astype(np.int64) << merges.WEIGHT_SHIFT
+    entries[:, TIME_WORD] = times_s
+    entries[:, LOW_WORD] = items & 0xFFFF_FFFF
+    entries[:, PACKED_WORD] = high_bits | count_of_one | weight_bits
     return entries.view(np.float32)
 
 
 def merge_histories(rows: F32) -> F32:
     """Merge rows of the @users table into the first, and return it as float32[1, width]."""
-    for at in range(1, len(rows)):
-        other = rows[at]
+    for index in range(1, len(rows)):
+        other = rows[index]
         used = int(other.view(np.uint32)[merges.HISTORY_USED])
         entries = other[merges.HISTORY_HEAD :].reshape(-1, merges.ENTRY)[:used][::-1]
         AddToHistory().add(rows, np.zeros(used, np.int64), entries.copy())

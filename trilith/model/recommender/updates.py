@@ -16,7 +16,9 @@ from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
     ITEMS,
     NEIGHBORS,
+    PACKED_WORD,
     SEEN,
+    TIME_WORD,
     USERS,
     AddDecayed,
     as_float64,
@@ -38,16 +40,19 @@ if TYPE_CHECKING:
     from trilith.model.recommender.retrieval import Retrieval
     from trilith.model.recommender.tables import RecommenderState
 
-_US = 1_000_000
+_US_PER_S = 1_000_000
+# The word of a history that has the time of its newest entry.
+_LATEST_TIME = HISTORY_HEAD + TIME_WORD
 # If users repeat items, an event counts again after this pause, which by convention ends a visit.
 _VISIT_GAP_S = 1_800
 
 
 class BatchChanges(NamedTuple):
-    """A batch's state updates by table, and the requests that its first events would have answered.
+    """A batch's state updates by table, and a training request for each of its first events.
 
     rows, wanted: Those events' indices in the batch, and the identities of their items.
-    are_tests: Which requests count for the metrics. weight: How many events each of them stands for.
+    are_tests: Which requests count for the metrics.
+    weight: How many events each request stands for.
     """
 
     updates: dict[str, StateUpdate]
@@ -70,21 +75,25 @@ def compute_batch_changes(
     weights = batch.labels
     assert weights is not None  # noqa: S101  # it is a training batch
     identities = (items & np.uint64(IDENTITY_MASK)).astype(np.int64)
-    times_s = batch.event_ts_us / _US
+    times_s = batch.event_ts_us / _US_PER_S
     distinct, places = np.unique(identities, return_inverse=True)
+
+    # `rows` are the positive events of known users, in the order in which they enter the histories.
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(users))
     rows = rows[_shuffle_time_ties(batch.event_ts_us[rows], users[rows], identities[rows])]
-    known, numbers = np.unique(users[rows], return_inverse=True)
-    pulled = pull({USERS: known, ITEMS: state.item_fids(distinct)})
+    distinct_users, user_places = np.unique(users[rows], return_inverse=True)
+    pulled = pull({USERS: distinct_users, ITEMS: state.item_fids(distinct)})
 
-    seconds = batch.event_ts_us[rows] // _US
-    of_users = _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
-    entries = of_users[USERS].rows
+    seconds = batch.event_ts_us[rows] // _US_PER_S
+    user_updates = _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
+    entries = user_updates[USERS].rows
     weights = np.maximum(weights, 0)
     if len(rows) and not state.count_reloads:
-        histories = Requests.from_rows(known, np.zeros(len(known)), pulled[USERS])
-        weights[rows[_find_reloads(state, histories, numbers, identities[rows], entries)]] = 0
+        histories = Requests.from_rows(distinct_users, np.zeros(len(distinct_users)), pulled[USERS])
+        reloads = _find_reloads(state, histories, user_places, identities[rows], entries)
+        weights[rows[reloads]] = 0
 
+    # Count each event for its item and for the totals. The sources see the updated counts.
     counted = pack_entries(times_s, weights)
     AddDecayed().add(pulled[ITEMS], places, counted)
     keys = np.append(items, state.global_row_key("all").repeat(len(items)))
@@ -93,24 +102,32 @@ def compute_batch_changes(
     updates = concat_updates(
         updates, *(source.state_updates(events, pull) for source in retrieval.sources)
     )
+    updates |= user_updates
 
-    updates |= of_users
-    first = rows[:sampled]
-    stored = pulled[USERS].view(np.uint32)[numbers[:sampled]]
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
-    is_cut = (stored[:, HISTORY_USED] > 0) & (stored[:, HISTORY_HEAD] == seconds[:sampled])
-    earlier = np.empty((len(first), state.history_width), np.float32)
+    sample = rows[:sampled]
+    stored = pulled[USERS].view(np.uint32)[user_places[:sampled]]
+    continues_basket = (stored[:, HISTORY_USED] > 0) & (
+        stored[:, _LATEST_TIME] == seconds[:sampled]
+    )
+
+    earlier_histories = np.empty((len(sample), state.history_width), np.float32)
     updates[NEIGHBORS] = _cooccurrence_updates(
-        state, pulled[USERS], numbers, entries, weights[rows], earlier
+        state, pulled[USERS], user_places, entries, weights[rows], earlier_histories
     )
+
     # A late event would teach the ranker to predict the past from a later history.
-    in_time = earlier.view(np.uint32)[:, HISTORY_HEAD] <= seconds[:sampled]
-    first, weight = first[in_time], len(rows) / max(len(first), 1)
-    requests = Requests.from_rows(users[first], times_s[first], earlier[in_time])
-    is_had = (requests.excluded_items(repeats=state.repeats) == identities[first, None]).any(axis=1)
-    return BatchChanges(
-        updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight
+    in_time = earlier_histories.view(np.uint32)[:, _LATEST_TIME] <= seconds[:sampled]
+    request_rows = sample[in_time]
+    requests = Requests.from_rows(
+        users[request_rows], times_s[request_rows], earlier_histories[in_time]
     )
+
+    wanted = identities[request_rows]
+    is_excluded = (requests.excluded_items(repeats=state.repeats) == wanted[:, None]).any(axis=1)
+    are_tests = ~(is_excluded | continues_basket[in_time])
+    events_per_request = len(rows) / max(len(sample), 1)
+    return BatchChanges(updates, requests, request_rows, wanted, are_tests, events_per_request)
 
 
 def _find_reloads(
@@ -125,20 +142,30 @@ def _find_reloads(
     users = users[order]
     items = items[order]
     words = entries.view(np.uint32)[order].astype(np.int64)
-    times_s = words[:, 0]
-    codes = words[:, 2] >> WEIGHT_SHIFT
+    times_s = words[:, TIME_WORD]
+    weight_codes = words[:, PACKED_WORD] >> WEIGHT_SHIFT
+
+    # The events of each pair of a user and an item now form a run.
     is_first = (np.diff(users, prepend=-1) != 0) | (np.diff(items, prepend=-1) != 0)
-    pairs = np.cumsum(is_first) - 1
-    sizes = np.bincount(pairs)
+    runs = np.cumsum(is_first) - 1
+    run_sizes = np.bincount(runs)
+    run_end_s = times_s[np.cumsum(run_sizes) - 1]
+
+    # Compare with the run's earlier events. Ranks rise from run to run, so one running maximum serves all runs.
+    ranks = runs * (BYTE + 1) + weight_codes
+    highest_before = np.roll(np.maximum.accumulate(ranks), 1)
+    is_reload = ~is_first & (ranks <= highest_before)
+
+    # Compare with the stored history. After a failure, the user's shard may already have this batch and later
+    # ones. So an entry counts only if it is older than the run's end, or as old and has more events than the run.
     matches = histories.items[users] == items[:, None]
     cells = users, matches.argmax(axis=1)
-    # After a failure, the user's shard may have this batch and later ones, while the item's shard needs them.
-    age_s = times_s[np.cumsum(sizes) - 1][pairs] - histories.times_s[cells]
-    has_more = histories.counts[cells] > np.minimum(sizes, BYTE - 1)[pairs]
-    is_stored = matches.any(axis=1) & ((age_s > 0) | ((age_s == 0) & has_more))
-    ranks = pairs * (BYTE + 1) + codes
-    is_reload = ~is_first & (ranks <= np.roll(np.maximum.accumulate(ranks), 1))
-    is_reload |= is_stored & (decode_weights(codes) <= histories.weights[cells])
+    age_s = run_end_s[runs] - histories.times_s[cells]
+    has_more_events = histories.counts[cells] > np.minimum(run_sizes, BYTE - 1)[runs]
+    precedes_batch = (age_s > 0) | ((age_s == 0) & has_more_events)
+    is_no_heavier = decode_weights(weight_codes) <= histories.weights[cells]
+    is_reload |= matches.any(axis=1) & precedes_batch & is_no_heavier
+
     if state.repeats:
         previous_s = np.where(is_first, histories.times_s[cells], np.roll(times_s, 1))
         is_reload &= np.abs(times_s - previous_s) < _VISIT_GAP_S
@@ -148,31 +175,34 @@ def _find_reloads(
 
 def concat_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
     """Concatenate the entries that several updates have for each table."""
-    found: dict[str, StateUpdate] = {}
-    for table, new in (entry for updates in several for entry in updates.items()):
-        if (before := found.get(table)) is None:
-            found[table] = new
-        else:
-            found[table] = StateUpdate(
-                np.append(before.fids, new.fids), np.concatenate([before.rows, new.rows])
-            )
-    return found
+    merged: dict[str, StateUpdate] = {}
+    for updates in several:
+        for table, update in updates.items():
+            earlier = merged.get(table)
+            if earlier is None:
+                merged[table] = update
+            else:
+                fids = np.append(earlier.fids, update.fids)
+                merged[table] = StateUpdate(fids, np.concatenate([earlier.rows, update.rows]))
+    return merged
 
 
 def hidden_item_changes(
     state: RecommenderState, batch: Batch, users: U64, guests: U64 | None, items: U64, pull: Pull
 ) -> LoginChanges:
     """Return the changes for a batch's events of negative weight, and for the hidden items that logins move."""
+    # Hiding an item is stored as a positive event of the user's second ID.
     state = replace(state, repeats=False)
     weights = -np.asarray(batch.labels)
     logins = LoginChanges(hidden_item_fids(users), {})
     if guests is not None:
         negated = replace(batch, labels=weights)
         logins = login_changes(state, negated, logins.owners, hidden_item_fids(guests), items, pull)
+
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(logins.owners))
     hidden = (items[rows] & np.uint64(IDENTITY_MASK)).astype(np.int64)
     new = _history_updates(
-        state, logins.owners[rows], hidden, batch.event_ts_us[rows] // _US, weights[rows]
+        state, logins.owners[rows], hidden, batch.event_ts_us[rows] // _US_PER_S, weights[rows]
     )
     return replace(logins, updates=logins.prepend_to(new))
 
@@ -197,17 +227,29 @@ def _shuffle_time_ties(times_us: I64, users: U64, items: I64) -> I64:
 def _cooccurrence_updates(
     state: RecommenderState, histories: F32, users: I64, entries: F32, weights: F32, earlier: F32
 ) -> StateUpdate:
-    """Return the entries for the lists of neighbors, and fill `earlier`. See find_pairs()."""
+    """Return the entries for the lists of neighbors. See find_pairs().
+
+    earlier: Receives the user's history as it was before each of the first events.
+    """
     most = 2 * len(users) * (AFTER + BEFORE)
     lists = np.empty(most, np.int64)
     others = np.empty(most, np.int64)
     added = np.empty(most, np.float32)
     count = find_pairs(
-        *(as_uint32(histories), state.history_width, users, as_uint32(entries), weights),
-        *(as_uint32(earlier), lists, others, added),
+        as_uint32(histories),
+        state.history_width,
+        users,
+        as_uint32(entries),
+        weights,
+        as_uint32(earlier),
+        lists,
+        others,
+        added,
     )
-    found = np.empty((count, 3), np.float32)
-    found.view(np.uint32)[:, :2] = others[:count].view(np.uint32).reshape(-1, 2)
-    found[:, 2] = added[:count]
+
+    # An entry of AddNeighbors has the two words of an identity, and a weight. Reloads have no weight.
+    neighbors = np.empty((count, 3), np.float32)
+    neighbors.view(np.uint32)[:, :2] = others[:count].view(np.uint32).reshape(-1, 2)
+    neighbors[:, 2] = added[:count]
     kept = slice(None) if weights.all() else added[:count] > 0
-    return StateUpdate(state.neighbor_list_keys(lists[:count][kept]), found[kept])
+    return StateUpdate(state.neighbor_list_keys(lists[:count][kept]), neighbors[kept])

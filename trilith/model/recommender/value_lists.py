@@ -1,11 +1,11 @@
-"""The base of the sources that find items by what they are, so that an item needs no event to be proposed.
+"""The base class of the content-based sources, which can propose an item before it has any event.
 
 Each value, such as a category, has two rows in the @best table: its newest items and its most popular ones.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -22,16 +22,19 @@ from trilith.model.recommender.tables import (
     BEST,
     BEST_ITEMS,
     HALF_LIVES_S,
+    PRIOR_EVENTS,
+    admission_scores,
     as_float64,
     hash_id_pairs,
     pack_entries,
+    popularity_scores,
 )
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, I64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import Candidates, Events
     from trilith.model.recommender.requests import Requests
@@ -50,15 +53,36 @@ LIKED_VALUES = 4
 # An item with more values than this, such as the words of a text, starts the lists of only its lowest hash.
 # Two items share that value as often as they overlap (MinHash), and rare words then need no rows.
 _MOST_STARTED = 12
+# The weight of an item's vote, by its rank in a list.
 _BY_RANK = (1 + np.arange(BEST_ITEMS) / 8) ** -0.5
+# The support of an item that has no events and is exactly like the user's recent items.
+_SUPPORT_WITHOUT_EVENTS = np.float32(0.005)
+
+
+class ItemValues(NamedTuple):
+    """The values of one attribute in a batch, ordered by item. The values of a list are sorted.
+
+    items: For each value, the index of its item in Events.distinct.
+    """
+
+    attribute: ItemAttribute
+    items: I64
+    values: I64
+
+    def may_start_list(self) -> Bool:
+        """Return a mask of the values that get lists if they have none yet. See _MOST_STARTED."""
+        has_few_values = np.bincount(self.items)[self.items] <= _MOST_STARTED
+        is_lowest_value = np.diff(self.items, prepend=-1) != 0
+        may_start: Bool = has_few_values | is_lowest_value | (not self.attribute.has_many)
+        return may_start
 
 
 def history_weights(requests: Requests, most: int) -> F32:
     """Return the weights of the users' latest items in each of SPANS, as float32[3, r, <= most] with sums of 1."""
     latest = requests.weights[:, :most]
-    found = (latest * _FADING[..., : latest.shape[1]]).astype(np.float32)
-    found /= np.maximum(np.add.reduce(found, axis=2, keepdims=True), 1e-9)
-    return found
+    weights = (latest * _FADING[..., : latest.shape[1]]).astype(np.float32)
+    weights /= np.maximum(np.add.reduce(weights, axis=2, keepdims=True), 1e-9)
+    return weights
 
 
 class ValueSource(CandidateSource):
@@ -72,40 +96,38 @@ class ValueSource(CandidateSource):
         return 2 * max(_LIMIT, k)
 
     def _item_list_updates(
-        self, events: Events, values: list[tuple[ItemAttribute, I64, I64]], pull: Pull
+        self, events: Events, values: list[ItemValues], pull: Pull
     ) -> Mapping[str, StateUpdate]:
-        """Return the entries that change the lists.
+        """Return the entries that change the lists, given the values of each attribute."""
+        # Each value of an item offers two entries, which alternate: for the newest items, and for the popular ones.
+        owners = np.concatenate([part.items for part in values])
+        list_ids = [self._item_list_ids(part.attribute, part.values) for part in values]
+        keys = self.state.item_fids(np.concatenate(list_ids).reshape(-1))
+        counts = events.counts[owners]
+        popularity = popularity_scores(
+            counts[:, COUNTS + _POPULAR], counts[:, LATEST], HALF_LIVES_S[_POPULAR]
+        )
+        scores = np.column_stack([counts[:, FIRST], popularity]).reshape(-1)
+        items = events.distinct[owners].repeat(2) + 1
 
-        values: For each attribute, indices into `events.distinct` and a value for each of them. Lists are sorted.
-        """
-        own = np.concatenate([items for _, items, _ in values])
-        keys = np.concatenate(
-            [self._item_list_ids(attribute, found) for attribute, _, found in values]
-        ).reshape(-1)
-        counts = events.counts[own]
-        # See Popular.state_updates().
-        popular = np.log2(counts[:, COUNTS + _POPULAR] + 1e-9)
-        popular += counts[:, LATEST] / HALF_LIVES_S[_POPULAR]
-        scores = np.column_stack([counts[:, FIRST], popular]).reshape(-1)
-        items = events.distinct[own].repeat(2) + 1
-        lists, places = np.unique(self.state.item_fids(keys), return_inverse=True)
+        lists, places = np.unique(keys, return_inverse=True)
         rows = as_float64(pull({BEST: lists})[BEST])
-        lowest = np.where(rows[:, -2] > 0, rows[:, 1::2].min(axis=1), -np.inf)
-        is_new = scores > lowest[places]
-        may_start = [
-            (np.bincount(owners)[owners] <= _MOST_STARTED)
-            | (np.diff(owners, prepend=-1) != 0)
-            | (not attribute.has_many)
-            for attribute, owners, _ in values
-        ]
-        exists = rows[:, 0] > 0
-        exists[places[np.concatenate(may_start).repeat(2)]] = True
-        is_new &= exists[places]
-        # A list that is not written needs no sync.
-        at = np.flatnonzero(is_new)
-        again, cells = np.nonzero(rows[places[at], ::2] == items[at, None])
-        is_new[at[again]] = scores[at[again]] > rows[places[at[again]], 2 * cells + 1]
-        return {BEST: StateUpdate(lists[places[is_new]], pack_entries(items, scores)[is_new])}
+        stored_items = rows[:, ::2]
+        stored_scores = rows[:, 1::2]
+
+        may_start = np.concatenate([part.may_start_list() for part in values]).repeat(2)
+        will_exist = stored_items[:, 0] > 0
+        will_exist[places[may_start]] = True
+        is_written = will_exist[places] & (scores > admission_scores(rows)[places])
+
+        # A listed item is written again only with a higher score, because an unchanged list needs no sync.
+        offered = np.flatnonzero(is_written)
+        matched, cells = np.nonzero(stored_items[places[offered]] == items[offered, None])
+        listed = offered[matched]
+        is_written[listed] = scores[listed] > stored_scores[places[listed], cells]
+
+        entries = pack_entries(items, scores)[is_written]
+        return {BEST: StateUpdate(lists[places[is_written]], entries)}
 
     def _add_top_candidates(
         self, lists: I64, liked: F32, k: int, pool: CandidatePool, pull: Pull
@@ -118,20 +140,37 @@ class ValueSource(CandidateSource):
         rows = as_float64(pull({BEST: self.state.item_fids(lists)})[BEST])
         ranked = np.zeros((len(rows), BEST_ITEMS), np.int64)
         sort_lists(rows, np.empty(BEST_ITEMS), ranked)
-        size = hash_set_size(liked.size // len(liked) * BEST_ITEMS)
-        cells = np.empty(size, np.int64)
-        offered = np.empty(size, np.int64)
-        scratch = cells, np.empty(size, np.int32), offered, np.empty(size)
-        votes = ranked, places, liked, _BY_RANK, max(_LIMIT, k)
-        add_voted_candidates(pool.keys, pool.numbers, pool.items, pool.counts, *votes, *scratch)
+
+        values_per_request = liked.size // len(liked)
+        size = hash_set_size(values_per_request * BEST_ITEMS)
+        scratch = (
+            np.empty(size, np.int64),
+            np.empty(size, np.int32),
+            np.empty(size, np.int64),
+            np.empty(size),
+        )
+        add_voted_candidates(
+            pool.keys,
+            pool.numbers,
+            pool.items,
+            pool.counts,
+            ranked,
+            places,
+            liked,
+            _BY_RANK,
+            max(_LIMIT, k),
+            *scratch,
+        )
 
     def _candidate_support(
         self, listed: Candidates, recent: F32, likeness: F32, causes: I64
     ) -> SourceSupport:
         """Return the support of candidates, given their likeness to the recent items and to all items."""
-        shares = (listed.events * (2 / (listed.totals.item(-1) + 10))).astype(np.float32)
-        # An item that a user would have been shown anyway is "popular", unless it is much like the user's.
-        return SourceSupport(recent * (shares + np.float32(0.005)), causes, likeness)
+        # An item that a user would have been shown anyway is "popular", unless it is much like the user's. With
+        # twice the item's share of all events, this support exceeds that share from a likeness of one half.
+        all_events = listed.totals.item(-1) + PRIOR_EVENTS
+        doubled_shares = (listed.events * (2 / all_events)).astype(np.float32)
+        return SourceSupport(recent * (doubled_shares + _SUPPORT_WITHOUT_EVENTS), causes, likeness)
 
     def _item_list_ids(self, attribute: ItemAttribute, values: I64) -> I64:
         """Return the identities of each value's two lists, as int64[..., 2]."""

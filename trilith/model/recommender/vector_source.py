@@ -7,7 +7,8 @@ The ranker thus trains on new items that were found by their vectors. A server a
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -16,7 +17,13 @@ from trilith.model.features.vector import StoredVectors
 from trilith.model.recommender.candidates import RankerInput, distinct_ids
 from trilith.model.recommender.kernels.attributes import ALL, RECENT
 from trilith.model.recommender.tables import hash_id_pairs
-from trilith.model.recommender.value_lists import LIKED_VALUES, SPANS, ValueSource, history_weights
+from trilith.model.recommender.value_lists import (
+    LIKED_VALUES,
+    SPANS,
+    ItemValues,
+    ValueSource,
+    history_weights,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,9 +40,22 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import ItemAttribute, RecommenderState
     from trilith.ps.messages import StateUpdate
 
+# The number of a user's items with which candidates are compared.
 _LATEST_ITEMS = 20
 # Each hash takes the nearest of this many random directions and their opposites (cross-polytope hashing).
-_HASHES, _DIRECTIONS = 3, 32
+_HASHES = 3
+_DIRECTIONS = 32
+_BUCKETS = 2 * _DIRECTIONS * _HASHES
+
+
+class _HistoryVectors(NamedTuple):
+    """The result of NearVectors.propose()."""
+
+    vectors: list[
+        F32
+    ]  # for each attribute, the unit vectors of the distinct items in the histories
+    places: I64  # [r, h]: indices of those items
+    pull: Pull
 
 
 class NearVectors(ValueSource):
@@ -56,7 +76,7 @@ class NearVectors(ValueSource):
         )
 
     def vectors(self, items: I64, pull: Pull) -> list[F32]:
-        """Return the stored vectors of items with length 1, for each attribute. A missing vector is zero."""
+        """Return the items' unit vectors for each attribute. A missing vector is zero."""
         return [
             read_item_vectors(self.state, attribute, items, pull) for attribute in self.attributes
         ]
@@ -65,80 +85,95 @@ class NearVectors(ValueSource):
         """Return the direction of the first request's recent items, with the attributes side by side."""
         weights = history_weights(requests, _LATEST_ITEMS)[RECENT, 0]
         vectors = self.vectors(np.maximum(requests.items[0, :_LATEST_ITEMS], 0), pull)
-        found: F32 = weights @ np.hstack(vectors)
-        return found
+        query: F32 = weights @ np.hstack(vectors)
+        return query
 
     def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute, directions in zip(self.attributes, self._directions, strict=True):
             vectors = events.batch.dense[events.last_example_indices, slice(*attribute.span or ())]
-            own = np.flatnonzero(vectors.any(axis=1))
-            values.append(
-                (attribute, own.repeat(_HASHES), _hash_to_buckets(vectors[own], directions).ravel())
-            )
+            items = np.flatnonzero(vectors.any(axis=1))
+            buckets = _hash_to_buckets(vectors[items], directions)
+            values.append(ItemValues(attribute, items.repeat(_HASHES), buckets.ravel()))
         return self._item_list_updates(events, values, pull)
 
     def propose(
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
-    ) -> tuple[list[F32], I64, Pull]:
-        # The padding becomes an item too, whose vector is zero.
+    ) -> _HistoryVectors:
+        # Adding 1 turns the padding into the item 0, which gets a vector of zeros.
         items, places = distinct_ids(requests.items[:, :_LATEST_ITEMS] + 1)
         recent = history_weights(requests, _LATEST_ITEMS)[RECENT]
         stored = self.vectors(np.maximum(items - 1, 0), pull)
-        count = 2 * _DIRECTIONS * _HASHES
+
         liked = np.empty((len(places), len(stored), LIKED_VALUES), np.float32)
         lists = np.empty((*liked.shape, 2), np.int64)
-        for at, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
+        for index, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
             vectors[items == 0] = 0
-            cells = (
-                _hash_to_buckets(vectors, directions)[places]
-                + count * np.arange(len(places))[:, None, None]
-            )
-            weights = (recent * np.asarray(vectors.any(axis=1))[places]).repeat(_HASHES)
-            sums = np.bincount(cells.ravel(), weights, count * len(places)).astype(np.float32)
-            buckets = (-sums).reshape(-1, count).argsort(kind="stable")[:, :LIKED_VALUES]
-            liked[:, at] = sums[buckets + count * np.arange(len(places))[:, None]]
-            lists[:, at] = self._item_list_ids(self.attributes[at], buckets)
+            has_vector = np.asarray(vectors.any(axis=1))[places]
+            buckets = _hash_to_buckets(vectors, directions)[places]
+            heaviest, weights = _heaviest_buckets(buckets, recent * has_vector)
+            liked[:, index] = weights
+            lists[:, index] = self._item_list_ids(self.attributes[index], heaviest)
         lists[liked == 0] = -1
+
         self._add_top_candidates(lists, liked, k, pool, pull)
-        return stored, places, pull
+        return _HistoryVectors(stored, places, pull)
 
     def write_features(
         self,
         requests: Requests,
         listed: Candidates,
-        proposed: tuple[list[F32], I64, Pull],
+        proposed: _HistoryVectors,
         out: F32,
     ) -> SourceSupport:
-        of_histories, places, pull = proposed
+        history_vectors, places, pull = proposed
         weights = history_weights(requests, _LATEST_ITEMS)
         size = len(listed.items)
-        cosines = out.reshape(len(of_histories), len(SPANS) + 1, size)
-        totals = np.zeros((size, places.shape[1]), np.float32)
-        for history, vectors, found in zip(
-            of_histories, self.vectors(listed.distinct, pull), cosines, strict=True
+
+        # For each attribute, `out` gets the weighted mean cosine over each span, and then the largest cosine.
+        cosines = out.reshape(len(history_vectors), len(SPANS) + 1, size)
+        by_history_item = np.zeros((size, places.shape[1]), np.float32)
+        for history, vectors, attribute_cosines in zip(
+            history_vectors, self.vectors(listed.distinct, pull), cosines, strict=True
         ):
-            for at, own in enumerate(map(slice, listed.offsets, listed.offsets[1:])):
-                products = vectors[listed.places[own]] @ history[places[at]].T
-                found[:-1, own] = weights[:, at] @ products.T
-                found[-1, own] = products.max(axis=1, initial=0)
-                totals[own] += products
+            for request, (begin, end) in enumerate(pairwise(listed.offsets)):
+                candidates = slice(begin, end)
+                products = vectors[listed.places[candidates]] @ history[places[request]].T
+                attribute_cosines[:-1, candidates] = weights[:, request] @ products.T
+                attribute_cosines[-1, candidates] = products.max(axis=1, initial=0)
+                by_history_item[candidates] += products
+
         # Unrelated texts still have positive cosines, which the power removes.
         means = np.maximum(cosines.mean(axis=0), 0) ** 4
-        np.maximum(1 - out, 0, out=out)
-        return self._candidate_support(listed, means[-1], means[ALL], totals.argmax(axis=1))
+        np.maximum(1 - out, 0, out=out)  # turns the cosines into distances
+        causes = by_history_item.argmax(axis=1)
+        return self._candidate_support(listed, means[-1], means[ALL], causes)
+
+
+def _heaviest_buckets(buckets: I64, weights: F32) -> tuple[I64, F32]:
+    """Return each request's buckets with the largest sums of weights, and those sums, both as [r, LIKED_VALUES].
+
+    buckets, weights: Those of the items in the histories, as int64[r, h, _HASHES] and float32[r, h].
+    """
+    first_cells = _BUCKETS * np.arange(len(buckets))
+    cells = buckets + first_cells[:, None, None]
+    sums = np.bincount(cells.ravel(), weights.repeat(_HASHES), _BUCKETS * len(buckets)).astype(
+        np.float32
+    )
+    heaviest = (-sums).reshape(-1, _BUCKETS).argsort(kind="stable")[:, :LIKED_VALUES]
+    return heaviest, sums[heaviest + first_cells[:, None]]
 
 
 def read_item_vectors(
     state: RecommenderState, attribute: ItemAttribute, items: I64, pull: Pull
 ) -> F32:
-    """Return the stored vectors of items with length 1. A missing vector is zero."""
+    """Return the stored vectors of items, scaled to length 1. A missing vector is zero."""
     table = StoredVectors.table
     rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
     vectors = rows[:, 1 : 1 + attribute.size]
     lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
-    found: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
-    return found
+    unit_vectors: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
+    return unit_vectors
 
 
 def vector_buckets(vectors: F32) -> FidColumn:
@@ -152,8 +187,8 @@ def vector_buckets(vectors: F32) -> FidColumn:
 def _random_directions(size: int) -> F32:
     """Return random directions that are the same in every process and version, as float32[size, any]."""
     rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
-    found = hash_id_pairs(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
-    return np.asarray(found / np.linalg.norm(found, axis=0), np.float32)
+    uniform = hash_id_pairs(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
+    return np.asarray(uniform / np.linalg.norm(uniform, axis=0), np.float32)
 
 
 def _hash_to_buckets(vectors: F32, directions: F32) -> I64:
