@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 _LINEAR_SHARE = 3 / 8
 # Each numeric attribute has a head. If there are more, they are projected onto this many directions.
 _MOST_ATTRIBUTES = 8
-_MASK, _MISSING = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
+_MASK = np.uint64(IDENTITY_MASK)
+_MISSING = np.uint64(MISSING_IDENTITY)
 
 
 class _Projection(NamedTuple):
@@ -39,12 +40,12 @@ class _Projection(NamedTuple):
     scale: np.float32
 
     def apply(self, batch: Batch, numbers: F32) -> F32:
-        found: F32 = numbers @ self.directions
+        projected: F32 = numbers @ self.directions
         if self.ids:
             fids = np.concatenate([batch.columns[name].fids for name in self.ids])
-            add_projections(fids, concatenated_offsets(batch, self.ids), _MASK, _MISSING, found)
-        found *= self.scale
-        return found
+            add_projections(fids, concatenated_offsets(batch, self.ids), _MASK, _MISSING, projected)
+        projected *= self.scale
+        return projected
 
 
 class Encoder:
@@ -59,51 +60,45 @@ class Encoder:
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
         size = options.context_size
         roles = options.roles
-        self._fourier_start = 1 + int(size * _LINEAR_SHARE)
-        sizes = [1, self._fourier_start - 1, size - self._fourier_start]
+        linear_size = int(size * _LINEAR_SHARE)
+        fourier_size = size - 1 - linear_size
+        sizes = [1, linear_size, fourier_size]
+        self._fourier_start = 1 + linear_size
         self.edges: I64 = np.cumsum([0, *sizes])
         self.parts: I64 = np.repeat(np.arange(3), sizes)
+
         ids = [field.name for field in layout.fields if roles[field.name] in ("context", "history")]
         numeric = [name for name in layout.dense_slices if roles.get(name) == "context"]
         self._projections = _context_projections(layout, options, ids, numeric)
-        features = len(ids) + len(numeric)
-        norms = np.sqrt(np.array([1, 1, 2] if features else [1, 0, 0]) / sizes)
-        self._norms = norms[self.parts].astype(np.float32)
-        self._phases = (2 * np.pi * np.array(_hashed_uniforms("", sizes[2]))).astype(np.float32)
-        numeric = [
-            name for name in layout.dense_slices if features and roles.get(name) == "attribute"
-        ]
-        self.attributes = [
-            number for name in numeric for number in layout.numbers[layout.dense_slices[name]]
-        ]
-        if len(self.attributes) <= _MOST_ATTRIBUTES:
-            chosen = [
-                [name == attribute for attribute in self.attributes] for name in layout.numbers
-            ]
-            shape = layout.dense_width, len(self.attributes)
-            self._attribute_projection = np.array(chosen, np.float32).reshape(shape)
-        else:
-            self.attributes = [f"direction {at}\t" for at in range(_MOST_ATTRIBUTES)]
-            self._attribute_projection = _random_directions(
-                layout, options, numeric, _MOST_ATTRIBUTES
-            )
-            self._attribute_projection /= math.sqrt(len(numeric))
+        has_context = bool(ids or numeric)
+
+        # A cosine has a mean square of one half, hence the 2. Without a context, only the constant remains.
+        squared_factors = np.array([1, 1, 2] if has_context else [1, 0, 0]) / sizes
+        self._norms = np.sqrt(squared_factors)[self.parts].astype(np.float32)
+        self._phases = (2 * np.pi * np.array(_hashed_uniforms("", fourier_size))).astype(np.float32)
+
+        attributes = []
+        if has_context:
+            attributes = [name for name in layout.dense_slices if roles.get(name) == "attribute"]
+        self.attributes, self._attribute_projection = _project_attributes(
+            layout, options, attributes
+        )
 
     def context_vectors(self, batch: Batch, numbers: F32) -> F32:
         """Return the context vectors (float32[n, size]) of a batch with the given numeric inputs."""
-        found = self._projections[0].apply(batch, numbers)
+        vectors = self._projections[0].apply(batch, numbers)
         for later in self._projections[1:]:
-            found += later.apply(batch, numbers)
-        found[:, 0] = 1
-        found[:, self._fourier_start :] = np.cos(found[:, self._fourier_start :] + self._phases)
-        found *= self._norms
-        return found
+            vectors += later.apply(batch, numbers)
+        vectors[:, 0] = 1
+        vectors[:, self._fourier_start :] = np.cos(vectors[:, self._fourier_start :] + self._phases)
+        vectors *= self._norms
+        return vectors
 
     def shared_head_multipliers(self, numbers: F32) -> F32:
         """Return each example's multipliers of the shared heads: 1, and then its numeric attributes."""
-        found = np.ones((len(numbers), 1 + len(self.attributes)), np.float32)
-        found[:, 1:] = numbers @ self._attribute_projection
-        return found
+        multipliers = np.ones((len(numbers), 1 + len(self.attributes)), np.float32)
+        multipliers[:, 1:] = numbers @ self._attribute_projection
+        return multipliers
 
 
 def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
@@ -115,6 +110,20 @@ def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I
     return np.cumsum(np.concatenate([[0], *(column.lengths for column in columns), rest]))
 
 
+def _project_attributes(
+    layout: FeatureLayout, options: BanditSettings, features: Sequence[str]
+) -> tuple[list[str], F32]:
+    """Return the names of the heads of numeric attributes, and the matrix that maps dense inputs to their multipliers."""
+    numbers = [number for name in features for number in layout.numbers[layout.dense_slices[name]]]
+    if len(numbers) <= _MOST_ATTRIBUTES:
+        one_hot = [[name == number for number in numbers] for name in layout.numbers]
+        return numbers, np.array(one_hot, np.float32).reshape(layout.dense_width, len(numbers))
+
+    directions = _random_directions(layout, options, features, _MOST_ATTRIBUTES)
+    directions /= math.sqrt(len(features))
+    return [f"direction {index}\t" for index in range(_MOST_ATTRIBUTES)], directions
+
+
 def _context_projections(
     layout: FeatureLayout, options: BanditSettings, ids: Sequence[str], numeric: Sequence[str]
 ) -> list[_Projection]:
@@ -123,12 +132,15 @@ def _context_projections(
     generations = [options.generations.get(name, 0) for name in names]
     peers = dict(zip(names, count_peers(generations), strict=True))
 
+    # Features have the same number of peers exactly if they belong to the same generation.
     projections = []
     for count in sorted(set(peers.values())) or [1]:
-        own_ids = [name for name in ids if peers[name] == count]
-        own_numbers = [name for name in numeric if peers[name] == count]
-        directions = _random_directions(layout, options, own_numbers, options.context_size)
-        projections.append(_Projection(own_ids, directions, np.float32(1 / math.sqrt(count))))
+        generation_ids = [name for name in ids if peers[name] == count]
+        generation_numbers = [name for name in numeric if peers[name] == count]
+        directions = _random_directions(layout, options, generation_numbers, options.context_size)
+        projections.append(
+            _Projection(generation_ids, directions, np.float32(1 / math.sqrt(count)))
+        )
     return projections
 
 
@@ -136,15 +148,15 @@ def _random_directions(
     layout: FeatureLayout, options: BanditSettings, names: Sequence[str], size: int
 ) -> F32:
     """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
-    found = np.zeros((layout.dense_width, size), np.float32)
+    directions = np.zeros((layout.dense_width, size), np.float32)
     normal = NormalDist().inv_cdf
     for name in names:
-        for at, row in enumerate(found[layout.dense_slices[name]]):
-            row[:] = [
-                normal(draw) for draw in _hashed_uniforms(f"{options.columns[name]} {at}", size)
-            ]
-    return found
+        for index, row in enumerate(directions[layout.dense_slices[name]]):
+            draws = _hashed_uniforms(f"{options.columns[name]} {index}", size)
+            row[:] = [normal(draw) for draw in draws]
+    return directions
 
 
 def _hashed_uniforms(key: str, count: int) -> list[float]:
-    return [((xxh3_64_intdigest(key.encode(), at) >> 32) + 0.5) / 2**32 for at in range(count)]
+    """Return pseudorandom numbers strictly between 0 and 1, which depend only on `key`."""
+    return [((xxh3_64_intdigest(key.encode(), seed) >> 32) + 0.5) / 2**32 for seed in range(count)]

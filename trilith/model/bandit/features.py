@@ -29,9 +29,9 @@ class Head(Cross):
     kind = "head"
 
     def __post_init__(self) -> None:
-        slot_prefix(self.name, self.slot)
+        slot_prefix(self.name, self.slot)  # validates the slot
 
     def cross_fids(self, done: Mapping[str, FidColumn]) -> FidColumn:
-        own = done[self.of[0]]
-        identities = own.fids & np.uint64(IDENTITY_MASK)
-        return FidColumn(identities | slot_prefix(self.name, self.slot), own.offsets)
+        member = done[self.of[0]]
+        identities = member.fids & np.uint64(IDENTITY_MASK)
+        return FidColumn(identities | slot_prefix(self.name, self.slot), member.offsets)

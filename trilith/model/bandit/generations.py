@@ -33,5 +33,8 @@ def assign_generations(stored: Features, job: Features, known: Mapping[str, int]
 
 def count_peers(generations: Sequence[int]) -> list[int]:
     """Return the divisor of each feature's share: the number of features that are at least as old."""
-    counts = {own: sum(other <= own for other in generations) for own in set(generations)}
-    return [counts[own] for own in generations]
+    counts = {
+        generation: sum(other <= generation for other in generations)
+        for generation in set(generations)
+    }
+    return [counts[generation] for generation in generations]

@@ -54,4 +54,5 @@ class BanditSettings(ModelOptions):
         return {"kind": self.kind, "item": self.item, "context_size": self.context_size}
 
     def table_widths(self) -> Mapping[str, int]:
+        # A head of size d has d floats of information, and d (d + 1) / 2 for a triangle of its precision matrix.
         return {HEADS: self.context_size * (self.context_size + 3) // 2}

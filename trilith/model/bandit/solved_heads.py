@@ -35,14 +35,15 @@ class SolvedHeadCache:
 
         keys: A distinct key for each head. parts: Their rows, in consecutive arrays. priors: float32[u, size].
         """
-        known = self._slots
-        most = max(_MOST_FLOATS // self._size**2, len(keys))
-        slots = np.array([known.setdefault(key, len(known)) for key in keys], np.int64)
-        if len(known) > most:
-            known.clear()
+        slot_by_key = self._slots
+        capacity = max(_MOST_FLOATS // self._size**2, len(keys))
+        slots = np.array([slot_by_key.setdefault(key, len(slot_by_key)) for key in keys], np.int64)
+        if len(slot_by_key) > capacity:
+            slot_by_key.clear()
             return self.solve_heads(keys, parts, priors)
-        if len(known) > len(self.solved):
-            self._allocate(min(2 * len(known), most))
+        if len(slot_by_key) > len(self.solved):
+            self._allocate(min(2 * len(slot_by_key), capacity))
+
         begin = 0
         for rows in map(as_kernel_input, parts):
             solve_heads(rows, priors[begin:], slots[begin:], self._tags, self.solved, self._work)
@@ -51,4 +52,5 @@ class SolvedHeadCache:
 
     def _allocate(self, slots: int) -> None:
         self.solved: F32 = np.empty((slots, 1 + self._size, self._size), np.float32)
+        # The kernel compares a slot's tag with a head's row and prior, to see whether the head has changed.
         self._tags: F32 = np.zeros((slots, 3 * self._size), np.float32)
