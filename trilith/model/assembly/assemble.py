@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -24,13 +24,16 @@ from trilith.model.record_kinds import Kind, is_kind
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    import numpy.typing as npt
+
     from trilith.base.arrays import F64, I64, U8, Bool
     from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.assembly.served_scores import ServedScores
+    from trilith.model.batch import Impressions
     from trilith.model.calibration import NegativeSampling
-    from trilith.model.features import FeatureSpec, ValueFeature
+    from trilith.model.features import Feature, FeatureSpec, ValueFeature
     from trilith.model.features.availability import Availability
     from trilith.model.features.rows import Rejection
     from trilith.model.labeling.heads import HeadLabels
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
     from trilith.model.labeling.sample_weights import WeightSpec
     from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.stream import Spans
+
+_Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +99,9 @@ class ExampleSpec:
     def output_names(self) -> tuple[str, ...]:
         """The names of the model's outputs: "probability", "prediction", or one name per label."""
         loss = self.label.loss
-        several = tuple(f"prediction_{name}" for name in loss.heads)
-        return several or ("prediction" if loss.of_numbers else "probability",)
+        if loss.heads:
+            return tuple(f"prediction_{name}" for name in loss.heads)
+        return ("prediction",) if loss.of_numbers else ("probability",)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -118,28 +124,34 @@ class ExampleSpec:
     def _required_column_uses(self) -> list[str]:
         """The required raw columns, with a name repeated for each use. All features together count as one use."""
         if self.explode is None:
-            named = [*self.features.columns, *self.label.columns]
-            named += [] if self.weight is None else [self.weight.column]
-            named += self.checks
-            named += self.features.averaged_columns
+            uses = [*self.features.columns, *self.label.columns]
+            if self.weight is not None:
+                uses.append(self.weight.column)
+            uses += self.checks
+            uses += self.features.averaged_columns
         else:
-            named = [*self.explode.columns]
+            uses = [*self.explode.columns]
+
         statistics = self.features.statistics
-        if statistics.has_slate_statistics if statistics else self.features.is_stateful:
-            named += self.label.required_slate_columns(self._slate_columns)
+        needs_slates = statistics.has_slate_statistics if statistics else self.features.is_stateful
+        if needs_slates:
+            uses += self.label.required_slate_columns(self._slate_columns)
         if not isinstance(self.event_time, OffsetClock):
-            named.append(self.event_time.column)
-        return named
+            uses.append(self.event_time.column)
+        return uses
 
     @property
     def optional_columns(self) -> tuple[str, ...]:
         """The names of the raw columns that are read if the source has them."""
-        served = () if self.served is None else self.served.columns
-        shown = () if self.impressions is None else self.impressions.columns
-        shown += self.label.optional_columns
+        names = [*self.features.logged_column_names, *self._slate_columns]
+        if self.served is not None:
+            names += self.served.columns
+        if self.impressions is not None:
+            names += self.impressions.columns
+        names += self.label.optional_columns
         if self.features.recommended and any(f.attribute_of for f in self.features.features):
-            shown += (CLEARED,)
-        return (*self.features.logged_column_names, *self._slate_columns, *served, *shown)
+            names.append(CLEARED)
+        return tuple(names)
 
     @property
     def _slate_columns(self) -> list[str]:
@@ -163,14 +175,17 @@ class ExampleSpec:
         columns, _ = self.features.with_computed_columns(raw)
         rows = InputRows(columns, event_ts_us, self.features.missing)
         rows.encodings = self.encodings
+
         labels = self.label.extract(rows)
         weights = self.label.read_weights(self.weight, rows, labels) if self.weight else None
         for name, check in self.checks.items():
             check.apply(name, rows)
+
         statistics = self.features.statistics
         numbers = None
         if statistics is not None and statistics.numbers:
             numbers = statistics.read_averaged_columns(rows)
+
         extracted = self.features.extract(columns, event_ts_us)
         ids = extracted.columns
         clicks = self.label.clicks(rows)
@@ -179,18 +194,14 @@ class ExampleSpec:
         if has_events and kinds is not None:
             ids = self._mark_cleared_lists(ids, rows, is_kind(kinds, Kind.LISTING))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
+
         rejections = {**extracted.rejections}
-        spec = self.features
-        if rejections and spec.computed and has_events and (rule := self.unskipped_rule):
-            # A record that only lists an item lacks the inputs of other features, so their computed columns may fail.
-            # Reject such a record only for errors in the item's ID and attributes.
-            own = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
-            is_update = rule.matches(raw)
-            rejections = {at: found for at, found in rejections.items() if not is_update[at]}
-            rejections |= spec.restricted_to(own).extract(columns, event_ts_us).rejections
+        if rejections and has_events and self.features.computed:
+            rejections = self._spare_listings(rejections, raw, columns, event_ts_us)
         rejections |= rows.rejections
         if self.availability is not None:
             self.availability.read(rows)  # only to warn about unknown values, in rows.notes
+
         batch = Batch(
             size=extracted.size,
             columns=ids,
@@ -207,6 +218,29 @@ class ExampleSpec:
             kinds=kinds,
         )
         return replace(_drop_rejected(batch, numbers, rejections, columns), notes=rows.notes)
+
+    def _spare_listings(
+        self,
+        rejections: dict[int, Rejection],
+        raw: pa.RecordBatch,
+        columns: pa.RecordBatch,
+        event_ts_us: I64,
+    ) -> dict[int, Rejection]:
+        """Return the rejections, but reject a listing only for errors in its item's ID and attributes.
+
+        A record that only lists an item lacks the inputs of other features, so their computed columns may fail.
+        """
+        rule = self.unskipped_rule
+        if rule is None:
+            return rejections
+
+        is_listing = rule.matches(raw)
+        kept = {row: rejection for row, rejection in rejections.items() if not is_listing[row]}
+
+        spec = self.features
+        item_features = (f for f in spec.features if spec.recommended in (f.name, f.attribute_of))
+        kept |= spec.restricted_to(item_features).extract(columns, event_ts_us).rejections
+        return kept
 
     @property
     def catalog_update_rule(self) -> UpdateRule | None:
@@ -237,25 +271,31 @@ class ExampleSpec:
         size = columns.num_rows
         columns, _ = spec.with_computed_columns(columns)
         rows = InputRows(columns, event_ts_us, spec.missing)
+
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
-        own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
-        own = [feature for feature in own if feature.attribute_of in {None, *(f.name for f in own)}]
-        described = spec.restricted_to(own)
+        described = spec.restricted_to(_updatable_features(spec, owners))
         for name in self.checks.keys() & described.columns:
             checked = rows.isolated_view()
             self.checks[name].apply(name, checked)
-            rows.rejections |= {at: r for at, r in checked.rejections.items() if not r.is_missing}
+            for row, rejection in checked.rejections.items():
+                if not rejection.is_missing:
+                    rows.rejections[row] = rejection
+
         extracted = spec.extract(columns, event_ts_us)
         ids = self._mark_cleared_lists(extracted.columns, rows, np.ones(size, np.bool_))
-        for feature in (feature for feature in described.fid_features if feature.name in owners):
-            fids = ids[feature.name].fids
-            problem = "is a placeholder, whose attributes cannot be stored"
-            rows.reject(
-                is_anonymous(fids) & ~is_missing(fids), feature.name, feature.columns[0], problem
-            )
+        for feature in described.fid_features:
+            if feature.name in owners:
+                fids = ids[feature.name].fids
+                is_placeholder = is_anonymous(fids) & ~is_missing(fids)
+                problem = "is a placeholder, whose attributes cannot be stored"
+                rows.reject(is_placeholder, feature.name, feature.columns[0], problem)
+
         heads = len(self.label.loss.heads)
         batch = Batch(
-            *(size, ids, extracted.dense, event_ts_us),
+            size=size,
+            columns=ids,
+            dense=extracted.dense,
+            event_ts_us=event_ts_us,
             labels=np.zeros((size, heads) if heads else size, np.float32),
             weights=None if self.weight is None else np.zeros(size, np.float32),
             exact=spec.unrounded_numerics(rows),
@@ -263,6 +303,7 @@ class ExampleSpec:
             cleared=read_cleared(rows, spec.features),
             kinds=np.full(size, Kind.CATALOG_UPDATE, np.uint8),
         )
+
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.averaged_columns)), np.nan)
         if self.availability is not None:
@@ -279,17 +320,21 @@ class ExampleSpec:
 
         That ID clears the stored attribute (model.features.attribute_lists).
         """
-        found = dict(columns)
+        marked = dict(columns)
         for feature in self.features.features:
             if isinstance(feature, MultiValued) and feature.attribute_of and is_update.any():
-                is_cleared = (
-                    is_update & (found[feature.name].lengths == 0) & _list_row_mask(rows, feature)
-                )
+                column = marked[feature.name]
+                is_cleared = is_update & (column.lengths == 0) & _list_row_mask(rows, feature)
                 marks = np.full(rows.size, missing_fid(slot_prefix(feature.name, feature.slot)))
-                found[feature.name] = found[feature.name].with_rows_replaced(
-                    is_cleared, FidColumn(marks)
-                )
-        return found
+                marked[feature.name] = column.with_rows_replaced(is_cleared, FidColumn(marks))
+        return marked
+
+
+def _updatable_features(spec: FeatureSpec, owners: Collection[str | None]) -> list[Feature]:
+    """Return the features of a catalog update: the `owners` that have a column, and their attributes."""
+    relevant = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
+    names = {feature.name for feature in relevant}
+    return [f for f in relevant if f.attribute_of is None or f.attribute_of in names]
 
 
 def _list_row_mask(rows: InputRows, feature: MultiValued) -> Bool:
@@ -306,13 +351,15 @@ def _drop_rejected(
     """Separate the rejected rows of a batch from the others."""
     if not rejections:
         return AssembledBatch(batch, (), numbers)
+
     # A row may be rejected because an optional column is absent, so that column may not exist.
     for name in {rejection.column for rejection in rejections.values()} - {*columns.schema.names}:
         columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [
-        BadRow(row, found.reason, format_scalar(columns.column(found.column)[row]))
-        for row, found in sorted(rejections.items())
+        BadRow(row, why.reason, format_scalar(columns.column(why.column)[row]))
+        for row, why in sorted(rejections.items())
     ]
+
     good = np.ones(batch.size, np.bool_)
     good[[bad.row for bad in bad_rows]] = False
     numbers = None if numbers is None else numbers[good]
@@ -321,7 +368,8 @@ def _drop_rejected(
 
 def select_rows(batch: Batch, rows: I64) -> Batch:
     """Return a new batch of the given rows (int64[k]), in that order. Batch-level metadata is kept."""
-    if isinstance(columns := batch.columns, PackedColumns):
+    columns = batch.columns
+    if isinstance(columns, PackedColumns):
         return batch.with_rows(rows, columns.take(rows), batch.spans)
     return batch.with_rows(
         rows, {name: ids.take(rows) for name, ids in columns.items()}, batch.spans
@@ -331,36 +379,67 @@ def select_rows(batch: Batch, rows: I64) -> Batch:
 def concat_batches(batches: Sequence[Batch]) -> Batch:
     """Concatenate one or more batches with the same features. Batch-level fields come from the first."""
     first = batches[0]
-    labels = [batch.labels for batch in batches if batch.labels is not None]
-    weights = [batch.weights for batch in batches if batch.weights is not None]
-    exact = [batch.exact for batch in batches if batch.exact is not None]
-    hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
-    served = [batch.served for batch in batches if batch.served is not None]
-    has_kinds = any(batch.kinds is not None for batch in batches)
-    shown = [batch.impressions for batch in batches if batch.impressions is not None]
-    cleared = next((batch.cleared for batch in batches if batch.cleared is not None), None)
-    if cleared is not None:
-        kind = cleared.dtype
-        cleared = np.concatenate(
-            [np.zeros(b.size, kind) if b.cleared is None else b.cleared for b in batches]
-        )
+    sizes = [batch.size for batch in batches]
+    columns = {
+        name: FidColumn.concatenate([batch.columns[name] for batch in batches])
+        for name in first.columns
+    }
+
+    hashes = None
+    if first.hashes is not None:
+        hashes = _concat_with_zeros([batch.hashes for batch in batches], sizes)
+
+    kinds = None
+    if any(batch.kinds is not None for batch in batches):
+        kinds = np.concatenate([batch.record_kinds for batch in batches])
+
     return replace(
         first,
-        cleared=cleared,
-        size=sum(batch.size for batch in batches),
-        columns={
-            name: FidColumn.concatenate([batch.columns[name] for batch in batches])
-            for name in first.columns
-        },
+        size=sum(sizes),
+        columns=columns,
         dense=np.concatenate([batch.dense for batch in batches]),
         event_ts_us=np.concatenate([batch.event_ts_us for batch in batches]),
-        labels=np.concatenate(labels) if labels else None,
-        weights=np.concatenate(weights) if weights else None,
-        exact=np.concatenate(exact) if len(exact) == len(batches) else None,
-        served=np.concatenate(served) if len(served) == len(batches) else None,
-        hashes=None if first.hashes is None else np.concatenate(hashes),
-        impressions=replace(shown[0], values=np.concatenate([part.values for part in shown]))
-        if len(shown) == len(batches)
-        else None,
-        kinds=np.concatenate([batch.record_kinds for batch in batches]) if has_kinds else None,
+        labels=_concat_present([batch.labels for batch in batches]),
+        weights=_concat_present([batch.weights for batch in batches]),
+        exact=_concat_if_complete([batch.exact for batch in batches]),
+        served=_concat_if_complete([batch.served for batch in batches]),
+        cleared=_concat_with_zeros([batch.cleared for batch in batches], sizes),
+        impressions=_concat_impressions(batches),
+        hashes=hashes,
+        kinds=kinds,
     )
+
+
+def _concat_present(parts: Sequence[npt.NDArray[_Scalar] | None]) -> npt.NDArray[_Scalar] | None:
+    """Concatenate the parts that are not None. Return None if all are."""
+    present = [part for part in parts if part is not None]
+    return np.concatenate(present) if present else None
+
+
+def _concat_if_complete(
+    parts: Sequence[npt.NDArray[_Scalar] | None],
+) -> npt.NDArray[_Scalar] | None:
+    """Concatenate the parts, or return None if any is None."""
+    present = [part for part in parts if part is not None]
+    return np.concatenate(present) if len(present) == len(parts) else None
+
+
+def _concat_with_zeros(
+    parts: Sequence[npt.NDArray[_Scalar] | None], sizes: Sequence[int]
+) -> npt.NDArray[_Scalar] | None:
+    """Concatenate the parts, with zeros in place of those that are None. Return None if all are."""
+    dtypes = [part.dtype for part in parts if part is not None]
+    if not dtypes:
+        return None
+    filled = [
+        np.zeros(size, dtypes[0]) if part is None else part
+        for part, size in zip(parts, sizes, strict=True)
+    ]
+    return np.concatenate(filled)
+
+
+def _concat_impressions(batches: Sequence[Batch]) -> Impressions | None:
+    parts = [batch.impressions for batch in batches if batch.impressions is not None]
+    if len(parts) < len(batches):
+        return None
+    return replace(parts[0], values=np.concatenate([part.values for part in parts]))

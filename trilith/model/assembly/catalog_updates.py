@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 CLEARED = "@cleared"
 # In a job with drawn negatives, the column that says whether a record is an update (true) or a click (false).
 MARK = "@update"
-_OF_IMPRESSIONS = ("request_id", "position")
+_IMPRESSION_COLUMNS = ("request_id", "position")
 
 
 def read_cleared(rows: InputRows, features: Iterable[Feature]) -> npt.NDArray[np.void] | None:
@@ -94,25 +94,26 @@ class UpdateRule:
         recommended: The feature of the recommended items, if any.
         """
 
-        def raw_columns(own: Iterable[Feature]) -> frozenset[str]:
-            names = (name for feature in own for name in feature.columns)
+        def raw_columns(selected: Iterable[Feature]) -> frozenset[str]:
+            names = (name for feature in selected for name in feature.columns)
             return frozenset(column for name in names for column in computed.get(name, (name,)))
 
         owners = []
         for owner in features:
             ids = raw_columns([owner])
-            attributes = (
-                raw_columns(feature for feature in features if feature.attribute_of == owner.name)
-                - ids
-            )
-            if not ids or not (others := (raw_columns(features) - ids - attributes)):
+            attributes = raw_columns(f for f in features if f.attribute_of == owner.name) - ids
+            if not ids:
                 continue
+            others = raw_columns(features) - ids - attributes
+            if not others:
+                continue  # every example without a label would look like an update
+
             if attributes:
                 owners.append(_OwnerColumns(ids, attributes, others.union(labels)))
             if owner.name == recommended:
                 # An item ID alone is an update. A record that also has a request ID or position is not, because it is
                 # an impression for an anonymous user.
-                owners.append(_OwnerColumns(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
+                owners.append(_OwnerColumns(ids, ids, others.union(labels, _IMPRESSION_COLUMNS)))
         return cls(tuple(owners), missing, labels=tuple(labels)) if owners else None
 
     def with_feed_events(
@@ -127,23 +128,31 @@ class UpdateRule:
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
         """Return a mask of the records that are catalog updates."""
-        found = np.zeros(columns.num_rows, np.bool_)
+        is_update = np.zeros(columns.num_rows, np.bool_)
         if any(self._has_value(columns, name, is_attribute=False).all() for name in self.labels):
-            return found  # every record has a label, which is the usual case
+            return is_update  # every record has a label, which is the usual case
+
         for owner in self.owners:
-            own = np.ones(columns.num_rows, np.bool_)
-            for name in sorted(owner.others):
-                own &= ~self._has_value(columns, name, is_attribute=False)
-                if not own.any():
-                    break
-            else:
-                ids = [self._has_value(columns, name, is_attribute=False) for name in owner.ids]
-                given = [self._has_value(columns, n, is_attribute=True) for n in owner.attributes]
-                found |= own & np.any(ids, axis=0) & np.any(given, axis=0)
+            is_update |= self._matches_owner(columns, owner)
+
         if self.reads_marks:
             marks = read_marks(columns)
-            return np.where(np.isnan(marks), found, marks > 0)
-        return found
+            return np.where(np.isnan(marks), is_update, marks > 0)
+        return is_update
+
+    def _matches_owner(self, columns: pa.RecordBatch, owner: _OwnerColumns) -> Bool:
+        matches = np.ones(columns.num_rows, np.bool_)
+        for name in sorted(owner.others):
+            matches &= ~self._has_value(columns, name, is_attribute=False)
+            if not matches.any():
+                return matches
+
+        ids = [self._has_value(columns, name, is_attribute=False) for name in owner.ids]
+        attributes = [
+            self._has_value(columns, name, is_attribute=True) for name in owner.attributes
+        ]
+        matches &= np.any(ids, axis=0) & np.any(attributes, axis=0)
+        return matches
 
     def _has_value(self, columns: pa.RecordBatch, name: str, *, is_attribute: bool) -> Bool:
         """Return which records have a value in a column. An empty list is a value only for an attribute."""
@@ -153,11 +162,12 @@ class UpdateRule:
             name = name.rpartition(".")[0]
         if name not in names:
             return np.zeros(columns.num_rows, np.bool_)
+
         column = to_simplest_type(columns[name])
         if is_list(column.type) and not is_attribute:
             return np.diff(as_lists(column).offsets) > 0
         if pt.is_nested(column.type):
             return ~null_mask(column)
         values, failed = to_identifiers(column)
-        found: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
-        return found if failed is None else found | failed
+        has_value: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
+        return has_value if failed is None else has_value | failed

@@ -42,7 +42,8 @@ class ColumnCheckSection:
             absent = numbers.missing_mask
         elif self.required:
             column = rows.column(SUBJECT, name)
-            found = column.is_null(nan_is_null=True).to_numpy(zero_copy_only=False)
-            absent = np.asarray(found, np.bool_)
+            is_null = column.is_null(nan_is_null=True).to_numpy(zero_copy_only=False)
+            absent = np.asarray(is_null, np.bool_)
+
         if self.required:
             rows.reject(absent, SUBJECT, name, MISSING)

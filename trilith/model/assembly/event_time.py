@@ -57,6 +57,7 @@ class EventTimeSpec:
                 compile_time_pattern(self.format)
         except ValueError as error:
             raise FeatureError(_FEATURE, str(error)) from error
+
         if self.format not in (AUTO, ISO, EXCEL, *UNITS) and "%" not in self.format:
             raise FeatureError(
                 _FEATURE,
@@ -82,6 +83,7 @@ class EventTimeSpec:
                 times = np.where(exact >= 0, exact, times)
         else:
             times = parse_times(column, self.format, zone)
+
         bad = (times < 0) | (times >= LIMIT_US)
         if bad.any():
             rows.reject(

@@ -145,11 +145,12 @@ class ExplodeSpec:
             raise FeatureError(_SUBJECT, "a separator is empty; remove it or give it a value")
         if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
             raise FeatureError(_SUBJECT, "set only one of positive_in, positive_at and label_after")
-        made = [
-            *dict.fromkeys(self.lists),
-            *([LABEL] if self.produces_label else []),
-            self.position,
-        ]
+
+        made = list(self.lists)
+        if self.produces_label:
+            made.append(LABEL)
+        if self.position is not None:
+            made.append(self.position)
         for name in made:
             if made.count(name) > 1:
                 raise FeatureError(_SUBJECT, f"column {name!r} would be created twice")
@@ -176,12 +177,12 @@ class ExplodeSpec:
             to_simplest_type(self._require_column(columns, self._items_column))
         )
         if pt.is_string(column.type) and self.separator is not None:
-            found: Any = pc.call_function(
+            separators: Any = pc.call_function(
                 "count_substring",
                 [trim_and_nullify_blanks(column)],
                 pc.MatchSubstringOptions(self.separator),
             )
-            sizes = found.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64) + 1
+            sizes = separators.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64) + 1
         else:
             sizes = np.diff(as_lists(column).offsets)
         return np.where(sizes > self.max_items, 1, np.maximum(sizes, 1))
@@ -189,38 +190,45 @@ class ExplodeSpec:
     def explode(self, columns: pa.RecordBatch) -> ExplodedRecords:
         """Explode records into examples. Raises FeatureError if a column is missing."""
         rejections: dict[int, Rejection] = {}
-        found = self._read_list_columns(columns, rejections)
+        lists = self._read_list_columns(columns, rejections)
         usable = np.ones(columns.num_rows, np.bool_)
         usable[list(rejections)] = False
+
         # Drop rejected records before expanding them, because they may be huge.
-        sizes = np.where(usable, found[self._items_column].lengths, 0)
+        sizes = np.where(usable, lists[self._items_column].lengths, 0)
         records = np.repeat(np.arange(len(sizes)), sizes)
         places = np.arange(len(records)) - (np.cumsum(sizes) - sizes)[records]
-        made = {
-            name: _take_values(found[source], records, places)
+
+        outputs = {
+            name: _take_values(lists[source], records, places)
             for name, source in self.lists.items()
         }
         if self.produces_label:
-            self._add_label(made, columns, records, sizes, rejections)
+            self._add_label(outputs, columns, records, sizes, rejections)
         if self.position is not None:
-            made[self.position] = pa.array(places + self.first_place)
+            outputs[self.position] = pa.array(places + self.first_place)
         for name in self.repeated:
-            made[name] = _repeat_per_example(self._require_column(columns, name), records)
+            outputs[name] = _repeat_per_example(self._require_column(columns, name), records)
+
         present = {*columns.schema.names}
         if FILE_RECORD in present:
-            made[FILE_RECORD] = columns.column(FILE_RECORD).take(records)
+            outputs[FILE_RECORD] = columns.column(FILE_RECORD).take(records)
         for name in self.optional:
             if name in present and not pt.is_null(columns.column(name).type):
-                beside = self._read_per_item_column(columns, name, sizes, rejections)
-                has_one = beside.lengths == 1
-                made[name] = _take_values(beside, records, np.where(has_one[records], 0, places))
-        whole = pa.RecordBatch.from_pydict(made)
+                per_item = self._read_per_item_column(columns, name, sizes, rejections)
+                has_one = per_item.lengths == 1
+                outputs[name] = _take_values(
+                    per_item, records, np.where(has_one[records], 0, places)
+                )
+
+        examples = pa.RecordBatch.from_pydict(outputs)
+        # Reading the label and the optional columns may have rejected more records.
         usable[list(rejections)] = False
         kept = usable[records]
         if kept.all():
-            return ExplodedRecords(whole, records, rejections)
+            return ExplodedRecords(examples, records, rejections)
         mask: Any = pa.array(kept)
-        return ExplodedRecords(whole.filter(mask), records[kept], rejections)
+        return ExplodedRecords(examples.filter(mask), records[kept], rejections)
 
     def _read_list_columns(
         self, columns: pa.RecordBatch, rejections: dict[int, Rejection]
@@ -234,31 +242,32 @@ class ExplodeSpec:
         _reject_rows(
             rejections, sizes > self.max_items, name, f"holds over {self.max_items:,} items"
         )
-        found = {name: items}
+
+        lists = {name: items}
         for other in dict.fromkeys(self.lists.values()):
             if other == name:
                 continue
-            found[other] = self._read_per_item_column(columns, other, sizes, rejections)
-        return found
+            lists[other] = self._read_per_item_column(columns, other, sizes, rejections)
+        return lists
 
     def _read_per_item_column(
         self, columns: pa.RecordBatch, name: str, sizes: I64, rejections: dict[int, Rejection]
     ) -> _ListSlices:
         """Read a column with one value per item, and reject records whose list has the wrong length."""
-        beside = self._read_as_lists(columns, name, rejections)
-        extra = beside.closed & (beside.lengths == sizes + 1)
-        lengths = beside.lengths - extra
+        per_item = self._read_as_lists(columns, name, rejections)
+        extra = per_item.closed & (per_item.lengths == sizes + 1)
+        lengths = per_item.lengths - extra
         differs = (lengths != sizes) & (lengths > 0) & (sizes > 0)
         if name in self.optional:
             differs &= lengths != 1
         _reject_rows(
             rejections, differs, name, f"has another number of values than {self._items_column!r}"
         )
-        return beside._replace(lengths=np.where(differs, 0, lengths))
+        return per_item._replace(lengths=np.where(differs, 0, lengths))
 
     def _add_label(
         self,
-        made: dict[str, Column],
+        outputs: dict[str, Column],
         columns: pa.RecordBatch,
         records: I64,
         sizes: I64,
@@ -267,20 +276,21 @@ class ExplodeSpec:
         """Add the column "label" to the examples. sizes: int64[n], the number of examples per record."""
         first = next(iter(self.lists))
         if self.label_after is not None:
-            made[first], made[LABEL] = _split_item_and_label(made[first], self.label_after)
+            outputs[first], outputs[LABEL] = _split_item_and_label(outputs[first], self.label_after)
             return
+
         if self.positive_in is not None:
             name = self.positive_in
             problem = f"has an item that {self._items_column!r} lacks"
             chosen = self._read_as_lists(columns, name, rejections)
-            positive, strange = self._item_clicks(made[first], records, chosen)
+            positive, is_invalid = self._item_clicks(outputs[first], records, chosen)
         else:
             name = self.positive_at or ""
             problem = f"is no place in {self._items_column!r}"
             chosen = self._read_as_lists(columns, name, rejections)
-            positive, strange = self._clicks_by_position(sizes, chosen)
-        _reject_rows(rejections, strange, name, problem)
-        made[LABEL] = pa.array(positive.astype(np.int8))
+            positive, is_invalid = self._clicks_by_position(sizes, chosen)
+        _reject_rows(rejections, is_invalid, name, problem)
+        outputs[LABEL] = pa.array(positive.astype(np.int8))
 
     @property
     def _items_column(self) -> str:
@@ -302,24 +312,26 @@ class ExplodeSpec:
             _reject_rows(rejections, failed, name, NOT_TEXT)
             if pt.is_string(column.type):
                 column = nullify_where(column, self._missing_mask(column))
+
         lists = as_lists(column)
         offsets = lists.offsets
         values, failed = _decode_utf8(lists.values)
         if failed.any():
-            owners = np.searchsorted(offsets, np.flatnonzero(failed), side="right") - 1
-            _reject_rows(rejections, np.isin(np.arange(len(column)), owners), name, NOT_TEXT)
+            _reject_rows(rejections, _rows_containing(failed, offsets), name, NOT_TEXT)
+
         closed = np.zeros(len(column), np.bool_)
         if name in self.whole and is_list(column.type):
             return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
-        found = None
+
+        parsed = None
         if pt.is_string(values.type):
-            found = parse_lists(values, self.separator, in_lists=is_list(column.type))
-        if found is not None:
-            if found.broken is not None:
-                owners = np.searchsorted(offsets, np.flatnonzero(found.broken), side="right") - 1
-                _reject_rows(rejections, np.isin(np.arange(len(column)), owners), name, NO_LIST)
-            offsets = found.lists.offsets[offsets]
-            values = found.lists.values
+            parsed = parse_lists(values, self.separator, in_lists=is_list(column.type))
+        if parsed is not None:
+            if parsed.broken is not None:
+                _reject_rows(rejections, _rows_containing(parsed.broken, offsets), name, NO_LIST)
+            offsets = parsed.lists.offsets[offsets]
+            values = parsed.lists.values
+
         if self.separator is not None and pt.is_string(values.type):
             parts = as_lists(
                 pc.call_function("utf8_split_whitespace", [trim_and_nullify_blanks(values)])
@@ -344,17 +356,18 @@ class ExplodeSpec:
         owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
         numbers = parse_numbers(chosen.values, self.missing)
         places = numbers.values - self.first_place
-        chose = ~numbers.missing_mask & (places != -1)
-        owners = owners[chose]
-        places = places[chose]
+        has_click = ~numbers.missing_mask & (places != -1)
+        owners = owners[has_click]
+        places = places[has_click]
+
         exists = (places >= 0) & (places < sizes[owners]) & (places == np.floor(places))
-        strange = np.zeros(len(sizes), np.bool_)
-        strange[owners[~exists]] = True
+        is_invalid = np.zeros(len(sizes), np.bool_)
+        is_invalid[owners[~exists]] = True
+
         positive = np.zeros(int(sizes.sum()), np.bool_)
-        positive[(np.cumsum(sizes) - sizes)[owners[exists]] + places[exists].astype(np.int64)] = (
-            True
-        )
-        return positive, strange
+        first_examples = np.cumsum(sizes) - sizes
+        positive[first_examples[owners[exists]] + places[exists].astype(np.int64)] = True
+        return positive, is_invalid
 
     def _item_clicks(self, items: Column, records: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
         """Return masks of the clicked examples and of the records whose clicked item was not shown."""
@@ -363,20 +376,23 @@ class ExplodeSpec:
         present = wanted != MISSING_IDENTITY
         owners = owners[present]
         wanted = wanted[present]
+
         distinct, numbers = np.unique(wanted, return_inverse=True)
-        strange = np.zeros(len(chosen.lengths), np.bool_)
-        marked = np.zeros(len(records), np.bool_)
+        is_invalid = np.zeros(len(chosen.lengths), np.bool_)
+        is_clicked = np.zeros(len(records), np.bool_)
         if not len(distinct):
-            return marked, strange
-        own = self._hash_values(items)
-        at = np.minimum(np.searchsorted(distinct, own), len(distinct) - 1)
-        known = np.flatnonzero(distinct[at] == own)
+            return is_clicked, is_invalid
+
+        shown = self._hash_values(items)
+        places = np.minimum(np.searchsorted(distinct, shown), len(distinct) - 1)
+        matched = np.flatnonzero(distinct[places] == shown)
+
         # Encode each (record, item) pair as one integer.
-        pairs = records[known] * len(distinct) + at[known]
+        pairs = records[matched] * len(distinct) + places[matched]
         chosen_pairs = owners * len(distinct) + numbers
-        marked[known[np.isin(pairs, chosen_pairs)]] = True
-        strange[owners[~np.isin(chosen_pairs, pairs)]] = True
-        return marked, strange
+        is_clicked[matched[np.isin(pairs, chosen_pairs)]] = True
+        is_invalid[owners[~np.isin(chosen_pairs, pairs)]] = True
+        return is_clicked, is_invalid
 
     def _hash_values(self, column: Column) -> U64:
         """Hash values so that equal IDs match regardless of their data type."""
@@ -389,6 +405,12 @@ def _reject_rows(rejections: dict[int, Rejection], bad: Bool, column: str, probl
         rejections.setdefault(row, Rejection(_SUBJECT, column, problem))
 
 
+def _rows_containing(marked: Bool, offsets: I64) -> Bool:
+    """Return a mask of the lists that contain a marked value."""
+    owners = np.searchsorted(offsets, np.flatnonzero(marked), side="right") - 1
+    return np.isin(np.arange(len(offsets) - 1), owners)
+
+
 def _decode_utf8(column: Column) -> tuple[Column, Bool]:
     """Decode string or binary values as UTF-8, and return them with a mask of the failures (set to null)."""
     failed = None
@@ -397,10 +419,10 @@ def _decode_utf8(column: Column) -> tuple[Column, Bool]:
     return column, np.zeros(len(column), np.bool_) if failed is None else failed
 
 
-def _take_values(found: _ListSlices, records: I64, places: I64) -> Column:
-    absent = found.lengths[records] == 0
-    index: Any = pa.array(found.starts[records] + places, mask=absent)
-    taken: Column = found.values.take(index)
+def _take_values(lists: _ListSlices, records: I64, places: I64) -> Column:
+    absent = lists.lengths[records] == 0
+    index: Any = pa.array(lists.starts[records] + places, mask=absent)
+    taken: Column = lists.values.take(index)
     return taken
 
 
@@ -416,7 +438,7 @@ def _repeat_per_example(column: Column, records: I64) -> Column:
 
 def _split_item_and_label(column: Column, mark: str) -> tuple[Column, Column]:
     """Split strings at the last `mark` into (item, label). Both are null if the mark is absent."""
-    found: Any = pc.extract_regex(
+    parts: Any = pc.extract_regex(
         as_strings(column)[0], f"(?s)^(?P<item>.*){re.escape(mark)}(?P<label>.*?)$"
     )
-    return pc.struct_field(found, "item"), pc.struct_field(found, "label")
+    return pc.struct_field(parts, "item"), pc.struct_field(parts, "label")

@@ -1,4 +1,4 @@
-"""When the label of a logged example became known (docs/design/joiner.md#replay)."""
+"""Compute when the label of a logged example became known (docs/design/joiner.md#replay)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 _MISSING = "label.known_at is missing"
 _UNREADABLE = "label.known_at is not a time in the format of event_time"
 _TOO_EARLY = "label.known_at is before the event time"
-_ROUNDED_TO_US = (1_000_000, 60_000_000, 86_400_000_000)
+_DAY_US = 86_400_000_000
+# A log may round its times down to the second, the minute or the day.
+_ROUNDED_TO_US = (1_000_000, 60_000_000, _DAY_US)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,7 @@ class LabelDelay:
         after_delay = event_ts_us + (self.delay_us or 0)
         if self.known_at is None or not columns.num_rows:
             return after_delay, {}
+
         rows = InputRows(columns, event_ts_us, self.missing)
         name = self.known_at.column
         known_us = self.known_at.extract(rows)
@@ -56,20 +59,34 @@ class LabelDelay:
             is_missing = rows.numeric_column("label", name).missing_mask
             rows.reject(is_missing, "label", name, MISSING)
             known_us = np.where(is_missing, 0, known_us)
-        # A time that was rounded down to the second, minute or day of its event means the end of that period.
-        for unit in _ROUNDED_TO_US if (known_us < event_ts_us).any() else ():
-            starts = [(known_us // unit + step) * unit for step in (0, 1)]
-            if self.known_at.zone is not None and unit == _ROUNDED_TO_US[-1]:
-                starts = [*map(load_zone(self.known_at.zone).to_utc_us, starts)]
-            is_within = (known_us < event_ts_us) & (event_ts_us < known_us + unit)
-            known_us = known_us + unit * (is_within & np.equal(starts, known_us).any(axis=0))
+        if (known_us < event_ts_us).any():
+            known_us = _undo_rounding(known_us, event_ts_us, self.known_at.zone)
+
         reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
         for row, rejection in rows.rejections.items():
-            reasons[row] = _MISSING if rejection.is_missing else _UNREADABLE
-            if rejection.is_missing and self.delay_us is not None:
-                del reasons[row]
+            if not rejection.is_missing:
+                reasons[row] = _UNREADABLE
+            elif self.delay_us is None:
+                reasons[row] = _MISSING
+            else:
+                reasons.pop(row, None)  # the fixed delay applies
         return np.maximum(known_us, after_delay), reasons
 
     def format_times(self, columns: pa.RecordBatch, rows: Iterable[int]) -> dict[int, str]:
         """Return the arrival times of rejected rows, formatted for display."""
         return {row: format_scalar(columns[self.columns[0]][row]) for row in rows}
+
+
+def _undo_rounding(known_us: I64, event_ts_us: I64, zone: str | None) -> I64:
+    """Move each time that was rounded down to the second, minute or day of its event to the end of that period."""
+    for unit_us in _ROUNDED_TO_US:
+        rounded_us = known_us // unit_us * unit_us
+        starts = [rounded_us, rounded_us + unit_us]
+        if zone is not None and unit_us == _DAY_US:
+            # A local midnight belongs to the UTC date, or to the next one.
+            starts = [load_zone(zone).to_utc_us(start) for start in starts]
+
+        is_period_start = np.equal(starts, known_us).any(axis=0)
+        contains_event = (known_us < event_ts_us) & (event_ts_us < known_us + unit_us)
+        known_us = known_us + unit_us * (is_period_start & contains_event)
+    return known_us

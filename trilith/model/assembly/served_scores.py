@@ -44,28 +44,34 @@ class ServedScores:
         served = np.full(labels.shape, np.nan, np.float32)
         stage = parse_stage_partition(spans[0].partition) if spans else None
         # Historical data does not come from the joiner, so its columns may mean anything.
-        if self.score_column in columns.schema.names and (stage is None or stage[0] == "live"):
-            (served if served.ndim == 1 else served[:, 0])[:] = self._parse_scores(columns)
+        is_live = stage is None or stage[0] == "live"
+        if is_live and self.score_column in columns.schema.names:
+            first_label = served if served.ndim == 1 else served[:, 0]
+            first_label[:] = self._parse_scores(columns)
         return served
 
     def _parse_scores(self, columns: pa.RecordBatch) -> F32:
         with np.errstate(over="ignore"):
-            scores = parse_numbers(
-                to_simplest_type(columns.column(self.score_column))
-            ).values.astype(np.float32)
+            numbers = parse_numbers(to_simplest_type(columns.column(self.score_column)))
+            scores = numbers.values.astype(np.float32)
         is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
+
         names = np.array([""], object)
         codes = np.zeros(len(scores), np.int64)
         if self.model_column in columns.schema.names:
-            found = as_strings(to_simplest_type(columns.column(self.model_column)))[0]
-            distinct, codes = dictionary_encode(found.fill_null(""))
+            model_names = as_strings(to_simplest_type(columns.column(self.model_column)))[0]
+            distinct, codes = dictionary_encode(model_names.fill_null(""))
             names = distinct.to_numpy(zero_copy_only=False)
-        is_own = (names == self.model)[codes]
+
+        is_this_model = (names == self.model)[codes]
         is_unnamed = (names == "")[codes]
         # A client may log no model name. If its scores are on another scale, they are not this model's.
         if (is_valid | np.isnan(scores))[is_unnamed].all():
-            is_own |= is_unnamed
+            is_this_model |= is_unnamed
+
         for name, value in self.assumed:
             if name in columns.schema.names:
-                is_own &= parse_numbers(to_simplest_type(columns.column(name))).values == value
-        return np.where(is_own & is_valid, scores, np.float32(np.nan))
+                is_this_model &= (
+                    parse_numbers(to_simplest_type(columns.column(name))).values == value
+                )
+        return np.where(is_this_model & is_valid, scores, np.float32(np.nan))

@@ -91,6 +91,7 @@ def to_simplest_type(column: Column) -> Column:
     kind = column.type
     if pt.is_string(kind) or pt.is_integer(kind) or pt.is_floating(kind):
         return column
+
     whole: Any = column
     if pt.is_dictionary(kind):
         return to_simplest_type(whole.cast(kind.value_type))
@@ -187,6 +188,7 @@ def cast_or_null(column: Column, to: pa.DataType, pattern: str) -> tuple[Column,
     whole = _try_cast(column, to)
     if whole is not None:
         return whole, None
+
     like: Any = pc.call_function(
         "match_substring_regex", [column], pc.MatchSubstringOptions(pattern)
     )

@@ -29,8 +29,15 @@ if TYPE_CHECKING:
 _WHOLE = re.compile(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?")
 # Large floats as C, Python, Arrow and Java print them. Without a plus or a point, 12e5 is an ID.
 _EXPONENT = re.compile(r"-?[0-9](?:(?:\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
+# A decimal fraction, whose decimals are group 1, or a number with a negative exponent.
 FRACTION = re.compile(r"-?(?:(?:0|[1-9][0-9]{0,6})\.([0-9]+)|[1-9](?:\.[0-9]+)?[eE]-[0-3]?[0-9])")
-_CODE_DECIMALS, _LEAST_CODE = 6, 100_000  # a fraction that is this short or large may be a code
+# A fraction with at most this many decimals, or of at least this size, may be a code whose digits all matter.
+_CODE_DECIMALS = 6
+_LEAST_CODE = 100_000
+# From here on, float32 cannot hold every integer.
+_FLOAT32_EXACT = 2.0**24
+# Python prints smaller numbers with an exponent.
+_LEAST_WITHOUT_EXPONENT = 1e-4
 BOOLEANS: Mapping[str, str] = MappingProxyType(
     {"True": "true", "TRUE": "true", "False": "false", "FALSE": "false"}
 )
@@ -61,12 +68,14 @@ def as_string(value: object) -> str | None:
         return value
     if type(value) is float and value % 1 > 0:  # the checks below take longer than printing
         return repr(value)
+
     if isinstance(value, bool | np.bool_):
         return "true" if value else "false"
     if isinstance(value, int | np.integer):
         return _integer_digits(int(value))
     if isinstance(value, float | np.floating | Decimal):
         return _number_text(value)
+
     if isinstance(value, datetime):
         return _time_text(value)
     if isinstance(value, date):
@@ -80,9 +89,9 @@ def as_string(value: object) -> str | None:
 
 def _number_text(value: float | np.floating | Decimal) -> str | None:
     number = float(value)
-    if number != number:
+    if math.isnan(number):
         return None
-    if number in (float("inf"), float("-inf")):
+    if math.isinf(number):
         return repr(number)
     whole = int(value)
     return _integer_digits(whole) if whole == value else repr(number)
@@ -113,24 +122,40 @@ class FractionRules:
     def round(self, values: Any) -> Any:
         """Round numbers to float32. Those from 2^24, such as timestamps, keep their digits."""
         rounded = np.array(values, np.float64)
-        mask = abs(rounded) < (2.0**24 if self.rounds_fractions else 0)
-        rounded[mask] = rounded[mask].astype(np.float32)
+        if self.rounds_fractions:
+            is_small = abs(rounded) < _FLOAT32_EXACT
+            rounded[is_small] = rounded[is_small].astype(np.float32)
         return rounded
 
     def shorten(self, values: Any) -> Any:
         """Replace fractions with their float32's shortest decimal, except for codes such as 2401.12345."""
-        values, small = values.copy(), values.clip(-_LEAST_CODE, _LEAST_CODE)
-        is_inexact = (self.round(values) == values) | (small.round(_CODE_DECIMALS) != small)
-        mask = is_inexact & (np.floor(values) < values) & (abs(values) < 2**24)
+        values = values.copy()
+        # Clipping turns large numbers into integers, so that they never count as long.
+        clipped = values.clip(-_LEAST_CODE, _LEAST_CODE)
+        is_long = clipped.round(_CODE_DECIMALS) != clipped
+        was_float32 = self.round(values) == values
+        is_fraction = (np.floor(values) < values) & (abs(values) < _FLOAT32_EXACT)
+
+        mask = is_fraction & (was_float32 | is_long)
         if self.rounds_fractions and mask.any():
-            values[mask] = pa.array(values[mask].astype("f")).cast(pa.string()).cast(pa.float64())
+            shortest = pa.array(values[mask].astype(np.float32)).cast(pa.string())
+            values[mask] = shortest.cast(pa.float64())
         return values
 
     def canonical(self, text: str) -> str:
         """Return canonical_text() of a string, after the rule of shorten() if it is a fraction."""
-        if self.rounds_fractions and (match := FRACTION.fullmatch(text)):
-            short = np.float32(value := float(text))
-            is_long = not match[1] or len(match[1]) > _CODE_DECIMALS or abs(value) < 1e-4
-            if (is_long and abs(value) < _LEAST_CODE) or text == repr(float(short)):
-                return repr(float(str(short)) + 0.0).removesuffix(".0")  # -0 becomes 0
+        match = FRACTION.fullmatch(text) if self.rounds_fractions else None
+        if match is None:
+            return canonical_text(text)
+
+        value = float(text)
+        rounded = np.float32(value)
+        decimals = match[1]
+        is_long = (
+            not decimals or len(decimals) > _CODE_DECIMALS or abs(value) < _LEAST_WITHOUT_EXPONENT
+        )
+        is_no_code = is_long and abs(value) < _LEAST_CODE
+        if is_no_code or text == repr(float(rounded)):
+            shortest = float(str(rounded)) + 0.0  # -0 becomes 0
+            return repr(shortest).removesuffix(".0")
         return canonical_text(text)

@@ -64,6 +64,7 @@ class ComputedColumn:
         if self.error_column not in columns.schema.names:
             return {}
         reported = columns.column(self.error_column).to_pylist()
+        # The column holds "ExceptionType: message" for each failed row.
         raised = np.array([text and text.partition(":")[0] for text in reported], object)
         return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
 
@@ -75,33 +76,34 @@ class ComputedColumn:
         An input column with a single value is broadcast to all rows.
         Raises FeatureError if the function returns the wrong number of values.
         """
-        given = [
+        arguments = [
             _to_function_argument(columns[name], kind, size, missing)
             for name, kind in self.of.items()
         ]
         parts: list[Column] = []
         failures: list[str | None] = []
-        self._compute(given, size, parts, failures)
+        self._compute(arguments, size, parts, failures)
         column: Any = pa.concat_arrays(unify_types(parts)) if len(parts) > 1 else parts[0]
         return column, pa.array(failures, pa.string()) if any(failures) else None
 
     def _compute(
-        self, given: Sequence[Any], size: int, parts: list[Column], failures: list[str | None]
+        self, arguments: Sequence[Any], size: int, parts: list[Column], failures: list[str | None]
     ) -> None:
         """Append the values of `size` rows to `parts`, bisecting the rows if the function raises."""
         try:
-            found = self.function(*given)
-            column: Any = found if isinstance(found, pa.Array) else pa.array(found)
+            result = self.function(*arguments)
+            column: Any = result if isinstance(result, pa.Array) else pa.array(result)
         except Exception as error:  # noqa: BLE001  # any error in user code is reported per row
             if size > 1:
                 half = size // 2
-                self._compute([column[:half] for column in given], half, parts, failures)
-                self._compute([column[half:] for column in given], size - half, parts, failures)
+                self._compute([column[:half] for column in arguments], half, parts, failures)
+                self._compute([column[half:] for column in arguments], size - half, parts, failures)
                 return
             column = pa.nulls(size)
             failures.append(f"{type(error).__name__}: {error}")
         else:
             failures += [None] * size
+
         if len(column) != size:
             raise FeatureError(
                 self.name,
@@ -122,16 +124,20 @@ def add_computed_columns(
     A column that needs only shared inputs is computed once. Raises FeatureError if an input is missing.
     """
     for column in computed:
-        of_all = [] if shared is None else shared.schema.names
+        shared_names = [] if shared is None else shared.schema.names
         absent = [
-            name for name in column.of if name not in of_all and name not in batch.schema.names
+            name
+            for name in column.of
+            if name not in shared_names and name not in batch.schema.names
         ]
         if absent:
             raise FeatureError(column.name, f"column {absent[0]!r} is missing")
-        if shared is not None and all(name in of_all for name in column.of):
-            found = column.compute({name: shared.column(name) for name in column.of}, 1, missing)
-            shared = _set_computed_column(shared, column, *found)
+
+        if shared is not None and all(name in shared_names for name in column.of):
+            result = column.compute({name: shared.column(name) for name in column.of}, 1, missing)
+            shared = _set_computed_column(shared, column, *result)
             continue
+
         columns: dict[str, Any] = {}
         for name in column.of:
             if name in batch.schema.names:
@@ -153,19 +159,19 @@ def nondeterministic_columns(
 
     Such a function is stateful, random or reads a clock. Errors are ignored here and reported elsewhere.
     """
-    found: list[str] = []
+    names: list[str] = []
     rows = columns.slice(0, _REQUESTED_TWICE)
     for column in computed:
         if not rows.num_rows or any(name not in rows.schema.names for name in column.of):
             continue
-        given = {name: rows.column(name) for name in column.of}
+        inputs = {name: rows.column(name) for name in column.of}
         with suppress(FeatureError):
-            first = column.compute(given, rows.num_rows, missing)
-            again = column.compute(given, rows.num_rows, missing)
+            first = column.compute(inputs, rows.num_rows, missing)
+            again = column.compute(inputs, rows.num_rows, missing)
             if not _are_close(first[0].to_pylist(), again[0].to_pylist()):
-                found.append(column.name)
+                names.append(column.name)
             rows = _set_computed_column(rows, column, *first)
-    return found
+    return names
 
 
 def nondeterminism_warning(name: str) -> str:
@@ -199,27 +205,30 @@ def import_function(path: str, folder: Path) -> Callable[..., Any]:
     enable_gc_at_exit()
     sys.path.insert(0, str(folder))
     try:
-        found: Any = importlib.import_module(module)
+        target: Any = importlib.import_module(module)
         for part in name.split("."):
-            found = getattr(found, part)
+            target = getattr(target, part)
     except (ImportError, AttributeError) as error:
         raise FeatureError(path, f"cannot be imported: {error}") from error
     finally:
         sys.path.remove(str(folder))
-    if not callable(found):
+
+    if not callable(target):
         raise FeatureError(path, "the imported object is not callable")
-    function: Callable[..., Any] = found
+    function: Callable[..., Any] = target
     return function
 
 
 def conflicting_source_path(path: str, folder: Path) -> Path | None:
     """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
     module = path.partition(":")[0]
-    own = folder / f"{module.replace('.', '/')}.py"
-    known = getattr(sys.modules.get(module), "__file__", None)
-    if known is None or not own.is_file() or not Path(known).is_file():
+    local_file = folder / f"{module.replace('.', '/')}.py"
+    imported_file = getattr(sys.modules.get(module), "__file__", None)
+    if imported_file is None or not local_file.is_file() or not Path(imported_file).is_file():
         return None
-    return None if own.read_bytes() == Path(known).read_bytes() else Path(known)
+    return (
+        None if local_file.read_bytes() == Path(imported_file).read_bytes() else Path(imported_file)
+    )
 
 
 def _to_function_argument(column: Column, kind: Kind, size: int, missing: MissingStrings) -> Any:

@@ -32,11 +32,17 @@ def date_seconds(text: str, pattern: str) -> int | None:
     text = text.strip().removesuffix(" UTC")
     if pattern == "excel" and re.fullmatch(r"\d{5}(\.\d+)?", text):
         return round((float(text) - _EXCEL_DAY_OF_1970) * 86_400)
-    for form in (pattern, "%Y-%m", "%Y") if len(text) < 8 else (pattern,):
+
+    forms = [pattern]
+    if len(text) <= len("YYYY-MM"):
+        forms += ["%Y-%m", "%Y"]
+    for form in forms:
         with suppress(ValueError):
             return timestamp_us(datetime.strptime(text, form)) // 1_000_000  # noqa: DTZ007  # UTC by default
+
+    if text.isdecimal():  # ISO 8601 would read a number of eight digits as a date
+        return None
     for parse in (datetime.fromisoformat, parsedate_to_datetime):
         with suppress(ValueError, OverflowError):
-            if not text.isdecimal():
-                return timestamp_us(parse(text)) // 1_000_000
+            return timestamp_us(parse(text)) // 1_000_000
     return None

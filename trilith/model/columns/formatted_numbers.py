@@ -37,41 +37,44 @@ _DOT_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}\.\d*")
 _COMMA_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+,\d*")
 # Ambiguous numbers, such as 1,234 or 12 345 or (5).
 _DOUBTFUL = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
-# The setting that reads numbers with a unit, such as "#,###.# km".
+# The setting that reads numbers with a unit, such as "#,###.# km". Its groups are the prefix, any decimal comma,
+# and the suffix.
 NUMBER_FORMAT = re.compile(r"([^#]*)#(?:,###\.|\.###(,))#([^#]*)")
-# Letters directly before digits, as in "u12", make an ID.
+# A number with a unit before it (group 1) or after it (group 2). Letters directly before digits, as in "u12", make an ID.
 _WITH_UNIT = re.compile(
     r"([^\d\s#]{1,3} |[A-Z]*[$€£¥₹])?[-+]?\d(?:[\d.,'\s]*\d)?(\s?[^\d#]{1,12}[23]?)?"
 )
+# The text that may remain without the unit: a number with optional thousands separators, or a missing value.
 _NUMBER = re.compile(r"[-+]?(?:[1-9]\d{0,2}(?:[,'\s]\d{2,3})*[,'\s]\d{3}|\d+)(?:\.\d+)?|null|nan|")
 
 
 def parse_formatted_numbers(column: Column) -> F64:
     """Parse a string column of formatted numbers as float64[n], with NaN for invalid or ambiguous ones."""
     texts = column.to_pylist()
-    read = {text: parse_formatted_number(text) for text in set(texts) if text}
-    return np.array([read.get(text) for text in texts], np.float64)
+    numbers = {text: parse_formatted_number(text) for text in set(texts) if text}
+    return np.array([numbers.get(text) for text in texts], np.float64)
 
 
 def ambiguous_number_mask(column: Column, among: Bool) -> Bool:
     """Return a mask of the rows in `among` (bool[n]) that hold an ambiguous number."""
-    found = np.zeros(len(among), np.bool_)
+    is_ambiguous = np.zeros(len(among), np.bool_)
     for row in np.flatnonzero(among).tolist():
         text = python_value(column[row])
-        found[row] = isinstance(text, str) and is_ambiguous_number(text)
-    return found
+        is_ambiguous[row] = isinstance(text, str) and is_ambiguous_number(text)
+    return is_ambiguous
 
 
 def parse_formatted_number(text: str) -> float | None:
     """Parse a formatted number, or return None if it is invalid or ambiguous."""
     plain = _to_ascii_digits(text)
-    share = plain.endswith("%")
+    is_percentage = plain.endswith("%")
     sign = plain[:1] if plain[:1] in ("-", "+") else ""
     bare = plain[len(sign) :].removesuffix("%").strip()
-    if not share:
+    if not is_percentage:
         bare = re.sub(CURRENCY, "", bare, count=1).strip()
     if sign and bare[:1] in ("-", "+"):
         return None
+
     digits = sign + bare
     if _DOT_LAST.fullmatch(digits):
         digits = digits.replace(",", "")
@@ -79,9 +82,12 @@ def parse_formatted_number(text: str) -> float | None:
         digits = digits.replace(".", "").replace(",", ".")
     elif not _PLAIN.fullmatch(digits):
         return None
-    if share and "e" not in digits.lower():
-        return float(f"{digits}e-2")  # 12.3 / 100 is not 0.123
-    return float(digits) / 100 if share else float(digits)
+
+    if not is_percentage:
+        return float(digits)
+    if "e" in digits.lower():
+        return float(digits) / 100
+    return float(f"{digits}e-2")  # 12.3 / 100 is not 0.123
 
 
 def is_ambiguous_number(text: str) -> bool:
@@ -107,21 +113,32 @@ def remove_units(column: Column, number_format: str) -> Column:
 
 def infer_number_format(texts: Collection[str]) -> str | None:
     """Return the format that fits all of these distinct strings, or None."""
-    match = _WITH_UNIT.fullmatch(max(texts, key=lambda text: (text[0].isdigit(), text), default=""))
+    sample = max(texts, key=lambda text: (text[0].isdigit(), text), default="")
+    match = _WITH_UNIT.fullmatch(sample)
     if match is None or not any(match.groups()):
         return None
-    formats = [f"{match[1] or ''}{digits}{match[2] or ''}" for digits in ("#,###.#", "#.###,#")]
-    # If both formats fit, three digits follow every separator, so it separates thousands.
-    for form in formats[::-1] if any(re.search(r"\d\.\d", text) for text in texts) else formats:
+
+    # If both formats fit, three digits follow every separator, so it separates thousands. That reading comes first.
+    prefix, suffix = match.groups(default="")
+    formats = [f"{prefix}#,###.#{suffix}", f"{prefix}#.###,#{suffix}"]
+    if any(re.search(r"\d\.\d", text) for text in texts):
+        formats.reverse()
+
+    for form in formats:
         if all(text.isdecimal() or _remove_unit(text, form) for text in texts):
             return form
     return None
 
 
 def _remove_unit(text: str, number_format: str) -> str | None:
+    """Return a string as a plain number, or None if it lacks the format's unit or is no number."""
     before, decimal_comma, after = map(str.strip, NUMBER_FORMAT.findall(number_format)[0])
     digits = text.strip().removeprefix(before).removesuffix(after).strip()
     if digits == text.strip():
         return None
-    digits = digits.translate(str.maketrans(",.", ".,")) if decimal_comma else digits
-    return re.sub(r"[,'\s]", "", digits or "nan") if _NUMBER.fullmatch(digits) else None
+
+    if decimal_comma:
+        digits = digits.translate(str.maketrans(",.", ".,"))
+    if not _NUMBER.fullmatch(digits):
+        return None
+    return re.sub(r"[,'\s]", "", digits or "nan")

@@ -34,12 +34,15 @@ WEIGHTED_ID = r"^(.+)[:=] ?([-+]?[\d.]+(?:[eE][-+]?\d+)?)$"
 
 _BRACKETS = (b"[", b"{", b"(")
 _CLOSING = {"[": "]", "{": "}", "(": ")"}
+_QUOTES = ("'", '"')
 # The possible start of a list: a bracket, or a NumPy or Python wrapper such as array(.
-_PERHAPS = r"^\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])"
-_AROUND = re.compile(
+_LIST_START = r"^\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])"
+# A wrapper such as array([1, 2], dtype=int32). Group 1 is its content.
+_WRAPPER = re.compile(
     r"(?:array|set|frozenset|deque)\((.*?)(?:,\s*(?:dtype|maxlen)=[^)\]]*)?\)", re.DOTALL
 )
 _QUOTED = r'"(?:[^"\\]|\\.)*"|' + r"'(?:[^'\\]|\\.)*'"
+# A value that needs no quotes: a number, a null, a boolean or an ellipsis.
 _BARE = r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|None|null|NULL|nan|NaN|NaT|<NA>|[Tt]rue|[Ff]alse|\.\.\."
 # One value, optionally wrapped in its type: np.str_('light'), UUID('…'), datetime.date(2024, 1, 3).
 _ITEM = re.compile(
@@ -47,11 +50,13 @@ _ITEM = re.compile(
     rf"|[A-Za-z_][\w.]*\((?:(?P<quoted_within>{_QUOTED})|(?P<bare_within>{_BARE}))\))(?:\s*,\s*|\s+|$)",
     re.DOTALL,
 )
+# One value up to a comma. Group 1 has it if it is quoted, and otherwise group 2.
 _UNQUOTED = re.compile(r'\s*(?:("(?:[^"\\]|\\.)*")|([^,"\[\]{}]*))\s*(?:,|$)', re.DOTALL)
 # A map, as JSON and Python write it.
 _OBJECT = re.compile(rf"(?:{_QUOTED})\s*:|[^\s,:]+:\s", re.DOTALL)
 _NULL = re.compile(r"\b(?:null|nan)\b")
-_CUT = "..."
+# NumPy and pandas print this in place of the middle of a long list.
+_ELLIPSIS = "..."
 _MISSING = frozenset({"None", "null", "NULL", "nan", "NaN", "NaT", "<NA>"})
 
 
@@ -72,14 +77,15 @@ def split_values(
     gaps: Each null becomes an empty string instead, so that the values after it keep their positions.
     """
     column = column.fill_null(pa.scalar("")) if gaps and column.null_count else column
-    found = parse_lists(column, separator, in_lists=in_lists)
-    if found is None:
+    parsed = parse_lists(column, separator, in_lists=in_lists)
+    if parsed is None:
         return None if separator is None else ParsedLists(_split_on_separator(column, separator))
     if separator is None:
-        return found
-    values = found.lists.values.fill_null(pa.scalar("")) if gaps else found.lists.values
+        return parsed
+
+    values = parsed.lists.values.fill_null(pa.scalar("")) if gaps else parsed.lists.values
     parts = _split_on_separator(values, separator)
-    return ParsedLists(ListColumn(parts.offsets[found.lists.offsets], parts.values), found.broken)
+    return ParsedLists(ListColumn(parts.offsets[parsed.lists.offsets], parts.values), parsed.broken)
 
 
 def parse_lists(
@@ -87,15 +93,16 @@ def parse_lists(
 ) -> ParsedLists | None:
     """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list."""
     data = _column_bytes(column)
-    if not any(sign in data for sign in _BRACKETS):
+    if not any(bracket in data for bracket in _BRACKETS):
         return None
-    found: Any = pc.call_function(
-        "match_substring_regex", [column], pc.MatchSubstringOptions(_PERHAPS)
+
+    matches: Any = pc.call_function(
+        "match_substring_regex", [column], pc.MatchSubstringOptions(_LIST_START)
     )
-    perhaps: Bool = found.fill_null(False).to_numpy(zero_copy_only=False)
-    if not perhaps.any():
+    may_be_list: Bool = matches.fill_null(False).to_numpy(zero_copy_only=False)
+    if not may_be_list.any():
         return None
-    return _parse_lists(column, separator, perhaps, in_lists=in_lists)
+    return _parse_lists(column, separator, may_be_list, in_lists=in_lists)
 
 
 def expand_maps(column: Column) -> Column:
@@ -135,28 +142,31 @@ def _split_on_separator(column: Column, separator: str) -> ListColumn:
 
 
 def _parse_lists(
-    column: Column, separator: str | None, perhaps: Bool, *, in_lists: bool
+    column: Column, separator: str | None, may_be_list: Bool, *, in_lists: bool
 ) -> ParsedLists:
-    """Parse the strings flagged in `perhaps` as lists, each distinct string only once."""
+    """Parse the strings flagged in `may_be_list`, each distinct string only once."""
     broken = np.zeros(len(column), np.bool_)
-    known: dict[str, Sequence[str | None] | None] = {}
+    parsed_by_text: dict[str, Sequence[str | None] | None] = {}
     texts: list[Any] = column.to_pylist()
     flat: list[str | None] = []
     lengths = np.ones(len(texts), np.int64)
+
     for row, text in enumerate(texts):
         if text is None:
             lengths[row] = 0
             continue
-        if not perhaps[row]:
+        if not may_be_list[row]:
             flat.append(text)
             continue
-        if text not in known:
-            read = parse_bracketed_list(text, separator)
-            known[text] = (text,) if read is None and in_lists else read
-        values = known[text]
+
+        if text not in parsed_by_text:
+            parsed = parse_bracketed_list(text, separator)
+            parsed_by_text[text] = (text,) if parsed is None and in_lists else parsed
+        values = parsed_by_text[text]
         broken[row] = values is None
         flat += values or ()
         lengths[row] = len(values or ())
+
     lists = ListColumn(np.append(0, np.cumsum(lengths)), pa.array(flat, pa.string()))
     return ParsedLists(lists, broken if broken.any() else None)
 
@@ -164,46 +174,67 @@ def _parse_lists(
 def parse_bracketed_list(text: str, separator: str | None) -> Sequence[str | None] | None:
     """Parse a bracketed list. Return (text,) if it is not a list, or None if it is a malformed list."""
     bare = text.strip()
-    while around := _AROUND.fullmatch(bare):
-        bare = around[1].strip()
+    while wrapped := _WRAPPER.fullmatch(bare):
+        bare = wrapped[1].strip()
     if not bare:  # set()
         return ()
+
+    opening = bare[0]
+    if opening not in _CLOSING:
+        return (text,)
+    if bare[-1] != _CLOSING[opening]:
+        is_truncated = bare[1:].lstrip().startswith(_QUOTES)  # such as ['a', 'b
+        return None if is_truncated else (text,)
+
     inside = bare[1:-1].strip()
-    begins_quoted = bare[1:].lstrip()[:1] in ("'", '"')
-    if bare[0] not in _CLOSING or len(bare) == 1 or bare[-1] != _CLOSING[bare[0]]:
-        return None if begins_quoted and bare[0] in _CLOSING else (text,)
     if not inside:
         return ()
-    if bare[0] == "{" and _OBJECT.match(inside):
+    if opening == "{" and _OBJECT.match(inside):
         return (text,) if separator is None else None
     if inside[0] in _CLOSING:
         return _flatten_nested_lists(bare) or (text,)
+
     values = _parse_quoted_values(inside)
-    if values is not None:
-        is_plain = bare[0] == "(" and len(values) == 1 and not begins_quoted
-        return (text,) if is_plain else None if _CUT in values else values
-    splits = separator is not None and separator.strip() in ("", ",")
-    if bare[0] == "{" and '"' in inside:  # PostgreSQL quotes only what needs it
+    if values is None:
+        return _parse_unquoted_list(text, opening, inside, separator)
+
+    is_parenthesized_value = opening == "(" and len(values) == 1 and not inside.startswith(_QUOTES)
+    if is_parenthesized_value:  # such as (1995)
+        return (text,)
+    return None if _ELLIPSIS in values else values
+
+
+def _parse_unquoted_list(
+    text: str, opening: str, inside: str, separator: str | None
+) -> Sequence[str | None] | None:
+    """Finish parse_bracketed_list() for brackets around unquoted words."""
+    if opening == "{" and '"' in inside:  # PostgreSQL quotes only the values that need it
         return _parse_unquoted(inside, ",")
-    if begins_quoted:
+    if inside.startswith(_QUOTES):
         return None
-    if splits and bare[0] != "(":
-        return _parse_unquoted(inside, "," if bare[0] == "{" else separator or ",") or (text,)
-    return (text,)
+
+    splits_like_a_list = separator is not None and separator.strip() in ("", ",")
+    if opening == "(" or not splits_like_a_list:
+        return (text,)
+
+    if opening == "{" or not separator:
+        separator = ","
+    return _parse_unquoted(inside, separator) or (text,)
 
 
 def _flatten_nested_lists(text: str) -> list[str | None] | None:
     """Flatten nested lists into their values. Return None if the text is anything else."""
     try:
-        found: Any = ast.literal_eval(_NULL.sub("None", text))
+        nested: Any = ast.literal_eval(_NULL.sub("None", text))
     except (ValueError, SyntaxError, RecursionError, MemoryError):
         return None
+
     values: list[str | None] = []
-    inner = list(found)
-    while inner:
-        item = inner.pop(0)
+    pending = list(nested)
+    while pending:
+        item = pending.pop(0)
         if isinstance(item, list | tuple | set):
-            inner = [*item, *inner]
+            pending = [*item, *pending]
         elif isinstance(item, dict):
             return None
         else:
@@ -213,24 +244,28 @@ def _flatten_nested_lists(text: str) -> list[str | None] | None:
 
 def _parse_quoted_values(inside: str) -> list[str | None] | None:
     """Parse list contents made of quoted strings, numbers and null words. Return None otherwise."""
-    found: list[str | None] = []
-    at = 0
-    while at < len(inside):
-        match = _ITEM.match(inside, at)
+    values: list[str | None] = []
+    position = 0
+    while position < len(inside):
+        match = _ITEM.match(inside, position)
         if match is None:
             return None
+
         quoted = match["quoted"] or match["quoted_within"]
         plain = match["bare"] or match["bare_within"]
         if quoted is not None:
-            found.append(_unquote(quoted))
+            values.append(_unquote(quoted))
+        elif plain in _MISSING:
+            values.append(None)
+        elif plain == _ELLIPSIS:
+            values.append(plain)
         elif plain is not None:
-            is_point = plain[-1] == "." and plain != _CUT  # NumPy writes 1.0 as "1."
-            found.append(None if plain in _MISSING else plain[:-1] if is_point else plain)
+            values.append(plain.removesuffix("."))  # NumPy writes 1.0 as "1."
         else:
             numbers = [int(number) for number in match["date"].split(",")]
-            found.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
-        at = match.end()
-    return found
+            values.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
+        position = match.end()
+    return values
 
 
 def _parse_unquoted(inside: str, separator: str) -> list[str | None] | None:
@@ -238,16 +273,17 @@ def _parse_unquoted(inside: str, separator: str) -> list[str | None] | None:
     if not separator.strip():
         words = [word.strip(",") for word in inside.split()]
         return None if re.search(r"[\[\]{}]", inside) else [*words]
-    found: list[str | None] = []
-    at = 0
-    while at < len(inside):
-        match = _UNQUOTED.match(inside, at)
+
+    values: list[str | None] = []
+    position = 0
+    while position < len(inside):
+        match = _UNQUOTED.match(inside, position)
         if match is None:
             return None
         plain = (match[2] or "").strip()
-        found.append(_unquote(match[1]) if match[1] is not None else plain)
-        at = match.end()
-    return found
+        values.append(_unquote(match[1]) if match[1] is not None else plain)
+        position = match.end()
+    return values
 
 
 def _unquote(quoted: str) -> str:

@@ -6,23 +6,27 @@ from dataclasses import dataclass, field
 
 from trilith.model.columns.canonical import FractionRules
 
-# What pandas reads as missing by default, and \N of Hive, MySQL and PostgreSQL.
+# The strings that pandas reads as missing by default, and \N of Hive, MySQL and PostgreSQL.
 USUAL = (
-    *(
-        "NULL",
-        "null",
-        "None",
-        "NaN",
-        "nan",
-        "-NaN",
-        "-nan",
-        "<NA>",
-        "N/A",
-        "n/a",
-        "#N/A",
-        "#N/A N/A",
-    ),
-    *("#NA", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN", "NaT", "\\N"),
+    "NULL",
+    "null",
+    "None",
+    "NaN",
+    "nan",
+    "-NaN",
+    "-nan",
+    "<NA>",
+    "N/A",
+    "n/a",
+    "#N/A",
+    "#N/A N/A",
+    "#NA",
+    "1.#IND",
+    "-1.#IND",
+    "1.#QNAN",
+    "-1.#QNAN",
+    "NaT",
+    "\\N",
 )
 
 # Strings that trackers write when they have no ID. Each has an embedding like any category, but identifies

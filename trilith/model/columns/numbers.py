@@ -71,9 +71,10 @@ def parse_numbers(column: Column, missing: MissingStrings = USUAL_MISSING) -> Nu
         numbers = NumericColumn(to_float64_filled(narrow))
     else:
         return NumericColumn(np.full(len(column), np.nan), ~null_mask(column))
-    spelled = missing_numbers(missing)
-    if spelled:
-        absent = np.isin(numbers.values, spelled)
+
+    markers = missing_numbers(missing)
+    if markers:
+        absent = np.isin(numbers.values, markers)
         return NumericColumn(np.where(absent, np.nan, numbers.values), numbers.unreadable)
     return numbers
 
@@ -91,24 +92,27 @@ def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColu
     n = len(column)
     if n == 0 or not pt.is_string(column.type):
         return _parse_irregular_strings(column, missing)
+
     values = np.empty(n, np.float64)
-    other = np.empty(n, np.bool_)
-    others = parse_decimals(*text_buffers(column), values, other)
-    if others == n:
+    is_irregular = np.empty(n, np.bool_)
+    irregular_count = parse_decimals(*text_buffers(column), values, is_irregular)
+    if irregular_count == n:
         return _parse_irregular_strings(column, missing)
+
     if column.null_count:  # the text buffer of a null need not be empty
         absent = null_mask(column)
         values[absent] = np.nan
-        other &= ~absent
-    if not others:
+        is_irregular &= ~absent
+    if not irregular_count:
         return NumericColumn(values)
-    rows = np.flatnonzero(other)
-    odd = _parse_irregular_strings(take_rows(column, rows), missing)
-    values[rows] = odd.values
-    if odd.unreadable is None:
+
+    rows = np.flatnonzero(is_irregular)
+    irregular = _parse_irregular_strings(take_rows(column, rows), missing)
+    values[rows] = irregular.values
+    if irregular.unreadable is None:
         return NumericColumn(values)
-    other[rows] = odd.unreadable
-    return NumericColumn(values, other)
+    is_irregular[rows] = irregular.unreadable
+    return NumericColumn(values, is_irregular)
 
 
 def _parse_irregular_strings(column: Column, missing: MissingStrings) -> NumericColumn:
@@ -130,14 +134,16 @@ def _parse_special_words(
     lower: Any = pc.call_function("utf8_lower", [trim_and_nullify_blanks(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
         matches: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
-        found: Bool = matches.to_numpy(zero_copy_only=False)
-        values = np.where(found, number, values)
-        failed = failed & ~found
+        is_word: Bool = matches.to_numpy(zero_copy_only=False)
+        values = np.where(is_word, number, values)
+        failed = failed & ~is_word
+
     rows = np.flatnonzero(failed)
-    written = parse_formatted_numbers(take_rows(column, rows))
+    formatted = parse_formatted_numbers(take_rows(column, rows))
     values = values.copy()
     failed = failed.copy()
-    values[rows], failed[rows] = written, np.isnan(written)
+    values[rows] = formatted
+    failed[rows] = np.isnan(formatted)
     return NumericColumn(values, failed if undecodable is None else failed | undecodable)
 
 

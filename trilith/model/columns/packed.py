@@ -53,15 +53,18 @@ def unpack_column(column: Column, width: int) -> tuple[F32, Bool]:
     size = len(column)
     if not size or column.type not in (pa.binary(), pa.large_binary()):
         return np.empty((0, width), np.float32), np.zeros(size, np.bool_)
+
     buffers: Any = column.buffers()
     kind = np.int32 if column.type == pa.binary() else np.int64
     offsets: Any = np.frombuffer(buffers[1], kind, size + 1, column.offset * kind().itemsize)
     is_valid = offsets[1:] - offsets[:-1] == width * _FLOAT.itemsize
     if column.null_count:
         is_valid &= column.is_valid().to_numpy(zero_copy_only=False)
+
     count = int(np.count_nonzero(is_valid)) * width
     if not count:
         return np.empty((0, width), np.float32), is_valid
+    # If invalid rows take up bytes between the valid ones, drop them first.
     if offsets[-1] - offsets[0] != count * _FLOAT.itemsize:
         return unpack_column(column.filter(pa.array(is_valid)), width)[0], is_valid
     return np.frombuffer(buffers[2], _FLOAT, count, int(offsets[0])).reshape(-1, width), is_valid
@@ -71,9 +74,9 @@ def unpack_statistic(name: str, column: Column, member: str) -> Column:
     """Return one statistic of the packed column `name`, with null where a row has none."""
     members = packed_statistic_names(name)
     values, is_valid = unpack_column(column, len(members))
-    found = np.zeros(len(column), np.float32)
-    found[is_valid] = values[:, members.index(member)]
-    numbers: Column = pa.array(found, mask=None if is_valid.all() else ~is_valid)
+    statistic = np.zeros(len(column), np.float32)
+    statistic[is_valid] = values[:, members.index(member)]
+    numbers: Column = pa.array(statistic, mask=None if is_valid.all() else ~is_valid)
     return numbers
 
 
@@ -81,6 +84,7 @@ def unpack_columns(records: pa.RecordBatch) -> pa.RecordBatch:
     """Replace each packed column with one column per statistic, for people and for other programs."""
     if not any(map(packed_statistic_names, records.schema.names)):
         return records
+
     stored = dict(zip(records.schema.names, records.columns, strict=True))
     columns = {name: column for name, column in stored.items() if not packed_statistic_names(name)}
     for name, column in stored.items():
@@ -93,9 +97,9 @@ def unpack_columns(records: pa.RecordBatch) -> pa.RecordBatch:
 
 def coalesce_columns(columns: Iterable[Column | None]) -> Column:
     """Return each row's first value that is not null. At least one column must be given."""
-    given = [column for column in columns if column is not None]
-    found: Column = given[0] if len(given) == 1 else pc.coalesce(*unify_types(given))
-    return found
+    present = [column for column in columns if column is not None]
+    merged: Column = present[0] if len(present) == 1 else pc.coalesce(*unify_types(present))
+    return merged
 
 
 @lru_cache(maxsize=64)

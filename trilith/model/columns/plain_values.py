@@ -31,13 +31,13 @@ def column_to_strings(column: Column) -> list[Any]:
     if is_list(column.type):
         absent = null_mask(column).tolist()
         return [
-            None if gone else values
-            for gone, values in zip(absent, string_lists(column), strict=True)
+            None if is_null else values
+            for is_null, values in zip(absent, string_lists(column), strict=True)
         ]
     if pt.is_struct(column.type) or pt.is_map(column.type):
         return [None if value is None else _to_json(value) for value in column.to_pylist()]
-    found: list[Any] = as_strings(column)[0].to_pylist()
-    return found
+    strings: list[Any] = as_strings(column)[0].to_pylist()
+    return strings
 
 
 def string_lists(column: Column) -> list[list[Any]]:
@@ -60,9 +60,11 @@ def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
         return number_lists(column, missing)
     if pt.is_temporal(kind):
         return _to_seconds(column)
+
     numbers = parse_numbers(column, missing)
     if numbers.unreadable is None or not pt.is_string(kind):
         return missing.shorten(numbers.values)
+
     # Requests send times as strings.
     rows = np.flatnonzero(numbers.unreadable)
     times = parse_times(take_rows(column, rows), ISO)

@@ -24,10 +24,12 @@ if TYPE_CHECKING:
     from trilith.model.columns.zones import Zone
 
 # Sentinels for an invalid time and for an ambiguous time zone name.
-UNREADABLE, UNKNOWN_ZONE = -1, -2
+UNREADABLE = -1
+UNKNOWN_ZONE = -2
+# A directive with its flags and its letter, or literal text.
 _TOKEN = re.compile(r"%([-_0^#EO]*)(.?)|([^%]+)", re.DOTALL)
 # Compound directives (in the C locale) and aliases.
-_MEANS: Mapping[str, str] = MappingProxyType(
+_EXPANSIONS: Mapping[str, str] = MappingProxyType(
     {
         "c": "%a %b %d %H:%M:%S %Y",
         "r": "%I:%M:%S %p",
@@ -44,10 +46,11 @@ _MEANS: Mapping[str, str] = MappingProxyType(
         "t": " ",
     }
 )
+# The most digits of each numeric directive.
 _DIGITS: Mapping[str, int] = MappingProxyType(
     {**dict.fromkeys("dmyHMSIC", 2), "Y": 4, "j": 3, "w": 1, "u": 1}
 )
-_FORMS: Mapping[str, str] = MappingProxyType(
+_REGEXES: Mapping[str, str] = MappingProxyType(
     {
         **{name: rf"\s*\d{{1,{most}}}" for name, most in _DIGITS.items()},
         **dict.fromkeys("aAbB", r"\pL+\.?"),
@@ -57,9 +60,10 @@ _FORMS: Mapping[str, str] = MappingProxyType(
         "Z": ZONE_NAME,
     }
 )
-_OF_WEEKS = frozenset("GVUW")
+# Only Python's strptime handles week numbers.
+_WEEK_DIRECTIVES = frozenset("GVUW")
 # Directives that Arrow parses correctly, except for days that do not exist in the month.
-_OF_ARROW = frozenset("aAbBdHIMmpSYyz%")
+_ARROW_DIRECTIVES = frozenset("aAbBdHIMmpSYyz%")
 _MONTHS = "january february march april may june july august september october november december"
 _MONTH_NAMES = {
     name: number
@@ -67,7 +71,8 @@ _MONTH_NAMES = {
     for name in (month, month[:3], month[:4])
 }
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_SECOND_US, _DAY_US = 1_000_000, 86_400_000_000
+_SECOND_US = 1_000_000
+_DAY_US = 86_400_000_000
 # Arrow turns February 30 into March 2. With a UTC offset, the result can be as late as the 4th.
 _FIRST_DAYS = 4
 
@@ -82,6 +87,7 @@ class TimePattern:
             self._tokens[-1] = ("z", "")
         letters = [letter for letter, _ in self._tokens if letter and letter != "%"]
         self._validate_directives(pattern, letters)
+
         self._letters = frozenset(letters)
         self._plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
         form = "".join(_token_regex(letter, text) for letter, text in self._tokens)
@@ -97,10 +103,11 @@ class TimePattern:
         """
         if self._width:
             texts = pc.utf8_lpad(texts, self._width, "0")
-        if self._letters & _OF_WEEKS:
+        if self._letters & _WEEK_DIRECTIVES:
             return self._local_to_utc(_parse_each(texts, self._parse_with_strptime), zone)
-        if not self._letters <= _OF_ARROW:
+        if not self._letters <= _ARROW_DIRECTIVES:
             return self._parse_with_regex(texts, zone)
+
         read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
         times = to_int64_filled(read.cast(pa.int64()))
         day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
@@ -120,38 +127,40 @@ class TimePattern:
         return timestamp_us(when)
 
     def _parse_with_regex(self, texts: Column, zone: Zone | None) -> I64:
-        found: Any = pc.extract_regex(texts, self._regex)
-        good = ~null_mask(found)
+        matches: Any = pc.extract_regex(texts, self._regex)
+        is_valid = ~null_mask(matches)
         fields: dict[str, Any] = dict(
-            zip((f.name for f in found.type), found.flatten(), strict=True)
+            zip((f.name for f in matches.type), matches.flatten(), strict=True)
         )
 
         def field_values(letter: str, default: int = 0) -> I64:
             if letter not in fields:
                 return np.full(len(texts), default, np.int64)
             digits: Any = pc.utf8_trim_whitespace(fields[letter])
-            return to_int64_filled(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
+            return to_int64_filled(pc.if_else(pa.array(is_valid), digits, "0").cast(pa.int64()))
 
         date, is_day = self._days_since_epoch(field_values, fields)
         hours = field_values("H")
         minutes = field_values("M")
         seconds = field_values("S")
-        good &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
+        is_valid &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
         if "I" in fields:
-            of_half = field_values("I")
-            good &= (of_half >= 1) & (of_half <= 12)
+            clock_hours = field_values("I")
+            is_valid &= (clock_hours >= 1) & (clock_hours <= 12)
             is_pm = pc.starts_with(pc.utf8_lower(fields["p"]), "p").fill_null(False)
-            hours = of_half % 12 + 12 * is_pm.to_numpy(zero_copy_only=False).astype(np.int64)
+            hours = clock_hours % 12 + 12 * is_pm.to_numpy(zero_copy_only=False).astype(np.int64)
+
         times = date * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
         if "f" in fields:
             fraction: Any = pc.utf8_slice_codeunits(pc.utf8_rpad(fields["f"], 6, "0"), 0, 6)
             times = times + to_int64_filled(fraction.cast(pa.int64()))
+
         named = fields.get("z", fields.get("Z"))
         if named is not None:
             times = _named_zones_to_utc(times, named, zone)
         elif zone is not None:
             times = zone.to_utc_us(times)
-        return np.where(good, times, np.int64(UNREADABLE))
+        return np.where(is_valid, times, np.int64(UNREADABLE))
 
     def _days_since_epoch(
         self, number: Callable[..., I64], fields: Mapping[str, Any]
@@ -162,22 +171,24 @@ class TimePattern:
             years = number("y")
             century = number("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
             years = years + century
+
         names = fields.get("b", fields.get("B"))
         months = number("m", 1) if names is None else _month_numbers(names)
-        is_there = (years > 0) & (months >= 1) & (months <= 12)
-        month = ((np.where(is_there, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
+        is_valid = (years > 0) & (months >= 1) & (months <= 12)
+        month = ((np.where(is_valid, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
+
         days = number("d", 1)
         date = month.astype("M8[D]") + (days - 1)
-        is_there &= (days >= 1) & (date.astype("M8[M]") == month)
+        is_valid &= (days >= 1) & (date.astype("M8[M]") == month)
         if "j" in fields:
             days = number("j")
             date = month.astype("M8[Y]").astype("M8[D]") + (days - 1)
-            is_there &= (days >= 1) & (date.astype("M8[Y]") == month.astype("M8[Y]"))
-        return date.astype(np.int64), is_there
+            is_valid &= (days >= 1) & (date.astype("M8[Y]") == month.astype("M8[Y]"))
+        return date.astype(np.int64), is_valid
 
     def _validate_directives(self, pattern: str, letters: Sequence[str]) -> None:
         for letter in letters:
-            if letter not in _FORMS and letter not in _OF_WEEKS:
+            if letter not in _REGEXES and letter not in _WEEK_DIRECTIVES:
                 raise ValueError(
                     f"time pattern {pattern!r} has the unknown directive %{letter}; for fractional "
                     "seconds, use %f"
@@ -186,6 +197,7 @@ class TimePattern:
                 raise ValueError(
                     f"time pattern {pattern!r} has %{letter} twice; use each directive only once"
                 )
+
         if not {"Y", "y", "G"} & set(letters):
             raise ValueError(f"time pattern {pattern!r} has no year; add %Y or %y")
         if "I" in letters and "p" not in letters:
@@ -193,7 +205,7 @@ class TimePattern:
                 f"time pattern {pattern!r} has the 12-hour directive %I without %p (AM or PM); add %p, "
                 "or use %H for a 24-hour clock"
             )
-        if _OF_WEEKS & set(letters):
+        if _WEEK_DIRECTIVES & set(letters):
             plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
             datetime.strptime(_EPOCH.strftime(plain), plain)  # noqa: DTZ007  # its error names what is missing
 
@@ -207,15 +219,15 @@ def compile_time_pattern(pattern: str) -> TimePattern:
 def _tokenize_pattern(pattern: str) -> Iterator[tuple[str, str]]:
     """Split a pattern into (letter, "") for directives and ("", text) for literal text."""
     for _, letter, text in _TOKEN.findall(pattern):
-        if letter in _MEANS:
-            yield from _tokenize_pattern(_MEANS[letter])
+        if letter in _EXPANSIONS:
+            yield from _tokenize_pattern(_EXPANSIONS[letter])
         else:
             yield ("", "%%") if letter == "%" else (letter, text)
 
 
 def _token_regex(letter: str, text: str) -> str:
     if letter:
-        return f"(?P<{letter}>{_FORMS.get(letter, '')})"
+        return f"(?P<{letter}>{_REGEXES.get(letter, '')})"
     parts = re.split(r"(\s+)", text.replace("%%", "%"))
     return "".join(r"\s*" if part.isspace() else re.escape(part) for part in parts)
 
@@ -234,9 +246,9 @@ def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     rows = to_int64_filled(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
     for number, name in enumerate(encoded.dictionary.to_pylist()):
-        mine = rows == number
+        in_zone = rows == number
         tz = find_zone(name, zone)
-        times[mine] = UNKNOWN_ZONE if tz is None else tz.to_utc_us(local_us[mine])
+        times[in_zone] = UNKNOWN_ZONE if tz is None else tz.to_utc_us(local_us[in_zone])
     return times
 
 

@@ -48,6 +48,7 @@ def as_strings(column: Column) -> tuple[Column, Bool | None]:
     """
     column = to_simplest_type(column)
     kind = column.type
+
     if is_list(kind):
         return _singletons_to_strings(column)
     if pt.is_string(kind):
@@ -57,9 +58,8 @@ def as_strings(column: Column) -> tuple[Column, Bool | None]:
     if pt.is_floating(kind):
         return _floats_to_identifiers(column).cast(pa.string()), None
     if pt.is_decimal(kind):
-        return column.cast(pa.string()) if kind.scale == 0 else _format_each(
-            column, as_string
-        ), None
+        strings = column.cast(pa.string()) if kind.scale == 0 else _format_each(column, as_string)
+        return strings, None
     if pt.is_timestamp(kind) or pt.is_date(kind) or pt.is_time(kind):
         return _format_times(column)
     if pt.is_duration(kind):
@@ -97,9 +97,11 @@ def unify_types(columns: Sequence[Column]) -> list[Column]:
     kinds = {column.type for column in columns}
     if len(kinds) <= 1:
         return list(columns)
+
     columns = [to_simplest_type(column) for column in columns]
     if any(is_list(column.type) for column in columns):
         return _unify_as_lists(columns)
+
     kinds = {column.type for column in columns if not pt.is_null(column.type)}
     if len(kinds) > 1:
         kind = _common_type(kinds, columns)
@@ -121,6 +123,7 @@ def _common_type(kinds: set[pa.DataType], columns: Sequence[Column]) -> pa.DataT
         candidates = _TIMESTAMPS
     else:
         return None
+
     for kind in candidates:
         if all(_can_cast_exactly(column, kind) for column in columns):
             return kind
@@ -139,10 +142,10 @@ def _can_cast_exactly(column: Column, kind: pa.DataType) -> bool:
 
 def _unify_as_strings(columns: Sequence[Column]) -> list[Column]:
     """Convert columns to canonical strings. If any value is unconvertible, return bytes that mark it invalid."""
-    found = [as_strings(column) for column in columns]
-    if all(failed is None for _, failed in found):
-        return [text for text, _ in found]
-    return [_mark_invalid(text.cast(pa.binary()), failed) for text, failed in found]
+    converted = [as_strings(column) for column in columns]
+    if all(failed is None for _, failed in converted):
+        return [text for text, _ in converted]
+    return [_mark_invalid(text.cast(pa.binary()), failed) for text, failed in converted]
 
 
 def _mark_invalid(column: Column, failed: Bool | None) -> Column:
@@ -156,18 +159,21 @@ def _mark_invalid(column: Column, failed: Bool | None) -> Column:
 def _unify_as_lists(columns: Sequence[Column]) -> list[Column]:
     lists = [as_lists(column) for column in columns]
     values = unify_types([part.values for part in lists])
-    return [ListColumn(part.offsets, held).column for part, held in zip(lists, values, strict=True)]
+    return [
+        ListColumn(part.offsets, elements).column
+        for part, elements in zip(lists, values, strict=True)
+    ]
 
 
 def _singletons_to_strings(column: Column) -> tuple[Column, Bool | None]:
     """Convert one-element lists to strings. Also return a mask of the longer or invalid lists, or None."""
     lists = as_lists(column)
     lengths = np.diff(lists.offsets)
-    found, failed = as_strings(
+    strings, failed = as_strings(
         take_rows(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
     )
     failed = lengths > 1 if failed is None else failed | (lengths > 1)
-    return found, failed if failed.any() else None
+    return strings, failed if failed.any() else None
 
 
 def _floats_to_identifiers(column: Column) -> Column:
@@ -196,6 +202,8 @@ def _format_times(column: Column) -> tuple[Column, Bool | None]:
         column = column.cast(pa.timestamp(column.type.unit))
     written: Any = column.cast(pa.string())
     failed = np.asarray(pc.starts_with(written, "<").fill_null(False))
+
+    # Drop trailing zeros of the seconds, then a trailing point, and then the time of a midnight.
     written = pc.replace_substring_regex(written, r"(\.\d*?)0+$", r"\1")
     written = pc.replace_substring_regex(written, r"\.$", "")
     if not pt.is_time(column.type):
@@ -225,8 +233,8 @@ def python_value(value: Any) -> Any:
 
 def format_scalar(value: Any) -> str:
     """Format an Arrow scalar for display in at most SHOWN_CHARS characters, without ever raising."""
-    found = python_value(value)
-    text = found if isinstance(found, str) else repr(found)
+    plain = python_value(value)
+    text = plain if isinstance(plain, str) else repr(plain)
     return text if len(text) <= SHOWN_CHARS else f"{text[: SHOWN_CHARS - 1]}…"
 
 

@@ -12,90 +12,47 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 # UTC offsets in hours. Ambiguous abbreviations (AST, BST, CST, IST) are omitted.
-_HOURS = [
-    "UTC",
-    "0",
-    "GMT",
-    "0",
-    "UT",
-    "0",
-    "Z",
-    "0",
-    "WET",
-    "0",
-    "WEST",
-    "1",
-    "CET",
-    "1",
-    "MEZ",
-    "1",
-    "CEST",
-    "2",
-    "MESZ",
-    "2",
-    "SAST",
-    "2",
-    "EET",
-    "2",
-    "EEST",
-    "3",
-    "MSK",
-    "3",
-    "PKT",
-    "5",
-    "WIB",
-    "7",
-    "AWST",
-    "8",
-    "HKT",
-    "8",
-    "SGT",
-    "8",
-    "JST",
-    "9",
-    "KST",
-    "9",
-    "ACST",
-    "9.5",
-    "ACDT",
-    "10.5",
-    "AEST",
-    "10",
-    "AEDT",
-    "11",
-    "NZST",
-    "12",
-    "NZDT",
-    "13",
-    "NDT",
-    "-2.5",
-    "NST",
-    "-3.5",
-    "EDT",
-    "-4",
-    "EST",
-    "-5",
-    "CDT",
-    "-5",
-    "MDT",
-    "-6",
-    "MST",
-    "-7",
-    "PDT",
-    "-7",
-    "PST",
-    "-8",
-    "AKDT",
-    "-8",
-    "AKST",
-    "-9",
-    "HST",
-    "-10",
-]
-_SECONDS: Mapping[str, int] = MappingProxyType(
+_OFFSET_HOURS: Mapping[str, float] = MappingProxyType(
     {
-        name: round(float(hours) * 3_600)
-        for name, hours in zip(_HOURS[::2], _HOURS[1::2], strict=True)
+        "UTC": 0,
+        "GMT": 0,
+        "UT": 0,
+        "Z": 0,
+        "WET": 0,
+        "WEST": 1,
+        "CET": 1,
+        "MEZ": 1,
+        "CEST": 2,
+        "MESZ": 2,
+        "SAST": 2,
+        "EET": 2,
+        "EEST": 3,
+        "MSK": 3,
+        "PKT": 5,
+        "WIB": 7,
+        "AWST": 8,
+        "HKT": 8,
+        "SGT": 8,
+        "JST": 9,
+        "KST": 9,
+        "ACST": 9.5,
+        "ACDT": 10.5,
+        "AEST": 10,
+        "AEDT": 11,
+        "NZST": 12,
+        "NZDT": 13,
+        "NDT": -2.5,
+        "NST": -3.5,
+        "EDT": -4,
+        "EST": -5,
+        "CDT": -5,
+        "MDT": -6,
+        "MST": -7,
+        "PDT": -7,
+        "PST": -8,
+        "AKDT": -8,
+        "AKST": -9,
+        "HST": -10,
     }
 )
 _OFFSET = re.compile(r"(?:UTC|GMT|UT)? ?([+-])(\d\d?)(?::?(\d\d))?", re.IGNORECASE)
@@ -110,12 +67,15 @@ def find_zone(name: str, local: Zone | None) -> Zone | None:
     """
     if local is not None and name in local.abbreviations:
         return Zone.with_fixed_offset(local.abbreviations[name])
-    if name.upper() in _SECONDS:
-        return Zone.with_fixed_offset(_SECONDS[name.upper()])
-    found = _OFFSET.fullmatch(name)
-    if found is not None:
-        ahead_s = int(found[2]) * 3_600 + int(found[3] or 0) * 60
-        return Zone.with_fixed_offset(-ahead_s if found[1] == "-" else ahead_s)
+    if name.upper() in _OFFSET_HOURS:
+        return Zone.with_fixed_offset(round(_OFFSET_HOURS[name.upper()] * 3_600))
+
+    match = _OFFSET.fullmatch(name)
+    if match is not None:
+        sign, hours, minutes = match.groups(default="0")
+        ahead_s = int(hours) * 3_600 + int(minutes) * 60
+        return Zone.with_fixed_offset(-ahead_s if sign == "-" else ahead_s)
+
     try:
         return load_zone(name) if "/" in name else None
     except ValueError:

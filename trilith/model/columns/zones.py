@@ -64,6 +64,7 @@ def load_zone(name: str) -> Zone:
         zone = ZoneInfo(name)
     except (OSError, ValueError, LookupError) as error:
         raise ValueError(_unknown_zone_message(name)) from error
+
     ahead_s, abbreviation = _offset_and_name(zone, 0)
     changes = list[int]()
     offsets = [ahead_s]
