@@ -15,7 +15,7 @@ from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +23,8 @@ DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 # The same weights, for Hub mirrors that keep ONNX exports in a separate repository. It has no recipe files.
 _DEFAULT_COPY = "Xenova/all-MiniLM-L6-v2"
 _DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(l2_normalize,))
-MODEL, TOKENIZER = "onnx/model.onnx", "tokenizer.json"
+MODEL = "onnx/model.onnx"
+TOKENIZER = "tokenizer.json"
 # The weights of a model of more than 2 GB.
 _EXTERNAL_DATA = f"{MODEL}?data"
 
@@ -81,31 +82,55 @@ def locate_encoder_files(spec: EncoderSpec, *, download: bool = True) -> Encoder
                 f"encoder {spec.name} is a folder and has no revisions; remove revision"
             )
         return _read_encoder_files(spec, Path(spec.folder, spec.name), revision=None)
+
     hub = import_extra("huggingface_hub", "text", NEEDED_BY)
     sources = (spec.name, _DEFAULT_COPY) if spec.name == DEFAULT_ENCODER else (spec.name,)
+    path = _cached_snapshot(hub, spec, sources, download=download)
+    if path is None:
+        if not download:
+            raise _unavailable_error(spec, "it is not in the cache")
+        path = _download_from_any(hub, spec, sources)
+    return _read_encoder_files(spec, path, path.name)
+
+
+def _cached_snapshot(
+    hub: Any, spec: EncoderSpec, sources: Sequence[str], *, download: bool
+) -> Path | None:
+    """Return the first cached copy of an encoder, after downloading its configuration if that is missing."""
     for source in sources:
-        if path := _find_cached_revision(hub, source, spec.revision):
-            # Earlier releases downloaded only the model and the tokenizer.
-            if _builtin_recipe(spec) is None and not (path / "config.json").exists():
-                if not download:
-                    break
-                try:
-                    _download(hub, source, path.name)
-                except Exception as error:  # noqa: BLE001  # of any HTTP library
-                    logger.warning("cannot download the configuration of %s: %s", source, error)
-            return _read_encoder_files(spec, path, path.name)
-    failure: object = "it is not in the cache"
-    for source in sources if download else ():
+        path = _find_cached_revision(hub, source, spec.revision)
+        if path is None:
+            continue
+
+        # Earlier releases downloaded only the model and the tokenizer.
+        lacks_config = _builtin_recipe(spec) is None and not (path / "config.json").exists()
+        if lacks_config:
+            if not download:
+                return None
+            try:
+                _download(hub, source, path.name)
+            except Exception as error:  # noqa: BLE001  # of any HTTP library
+                logger.warning("cannot download the configuration of %s: %s", source, error)
+        return path
+    return None
+
+
+def _download_from_any(hub: Any, spec: EncoderSpec, sources: Sequence[str]) -> Path:
+    """Download an encoder from the first source that has it. Raises ModelError."""
+    failure = ""
+    for source in sources:
         logger.warning("downloading the encoder %s; it will be cached on this machine", source)
         try:
-            path = _download(hub, source, spec.revision)
+            return _download(hub, source, spec.revision)
         except Exception as error:  # noqa: BLE001  # of any HTTP library
-            failure = error
-        else:
-            return _read_encoder_files(spec, path, path.name)
-    at = "" if spec.revision is None else f" at revision {spec.revision}"
-    raise ModelError(
-        f"encoder {spec.name} is not a folder, and cannot be downloaded{at}: {failure}; specify a model "
+            failure = str(error)
+    raise _unavailable_error(spec, failure)
+
+
+def _unavailable_error(spec: EncoderSpec, failure: str) -> ModelError:
+    revision = "" if spec.revision is None else f" at revision {spec.revision}"
+    return ModelError(
+        f"encoder {spec.name} is not a folder, and cannot be downloaded{revision}: {failure}; specify a model "
         f"or a folder that has {MODEL} and {TOKENIZER}"
     )
 
@@ -114,20 +139,20 @@ def _find_cached_revision(hub: Any, source: str, revision: str | None) -> Path |
     """Return the directory of a model revision in the Hugging Face cache, or None if it is not cached."""
     try:
         for file in (MODEL, TOKENIZER):
-            found = hub.hf_hub_download(source, file, revision=revision, local_files_only=True)
+            local_file = hub.hf_hub_download(source, file, revision=revision, local_files_only=True)
     except (OSError, ValueError):
         return None
-    return Path(found).parent
+    return Path(local_file).parent
 
 
 def _download(hub: Any, source: str, revision: str | None) -> Path:
     """Download a model revision and return its directory. The ONNX file is last, and marks it complete."""
-    found = hub.snapshot_download(
+    snapshot = hub.snapshot_download(
         source,
         revision=revision,
         allow_patterns=["*.json", "*Dense/model.safetensors", _EXTERNAL_DATA],
     )
-    path = Path(found)
+    path = Path(snapshot)
     hub.hf_hub_download(source, MODEL, revision=path.name)
     return path
 
@@ -162,6 +187,7 @@ def _checksum(path: Path, recipe: Recipe) -> str:
             digest.update(step.weight.tobytes() + step.bias.tobytes() + step.activation.encode())
         else:
             digest.update(b"normalize")
+
     for file in (path / MODEL, path / TOKENIZER, *sorted(path.glob(_EXTERNAL_DATA))):
         with file.open("rb") as opened:
             while chunk := opened.read(1 << 20):

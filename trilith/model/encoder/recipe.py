@@ -56,8 +56,8 @@ class Dense:
     activation: str
 
     def __call__(self, vector: F32) -> F32:
-        found: F32 = _ACTIVATIONS[self.activation](self.weight @ vector + self.bias)
-        return found
+        output: F32 = _ACTIVATIONS[self.activation](self.weight @ vector + self.bias)
+        return output
 
 
 def l2_normalize(vector: F32) -> F32:
@@ -96,10 +96,12 @@ def read_recipe(folder: Path) -> Recipe:
             steps.append(l2_normalize)
         elif kind not in ("Transformer", "Dropout"):
             raise ValueError(f"modules.json lists {module['type']}, which is not supported")
+
     modes = pooling.get("pooling_mode") or [m for flag, m in _FLAGS.items() if pooling.get(flag)]
     modes = [modes] if isinstance(modes, str) else modes
     if unknown := set(modes) - set(POOLINGS):
         raise ValueError(f"the pooling {min(unknown)} is not supported")
+
     prompts = _read_config(folder / "config_sentence_transformers.json")
     default = prompts.get("default_prompt_name")
     transformer = _read_config(folder / "sentence_bert_config.json")
@@ -131,18 +133,18 @@ def _read_dense_layer(folder: Path) -> Dense:
     activation = config.get("activation_function", "Tanh").rpartition(".")[2]
     if activation not in _ACTIVATIONS:
         raise ValueError(f"the activation {activation} of {folder.name} is not supported")
-    if config.get("use_residual") or config.get("module_input_name") not in (
-        None,
-        "sentence_embedding",
-    ):
+    reads_embedding = config.get("module_input_name") in (None, "sentence_embedding")
+    if config.get("use_residual") or not reads_embedding:
         raise ValueError(
             f"layer {folder.name} is not supported: it must be a plain linear layer on the embedding"
         )
+
     file = folder / "model.safetensors"
     if not file.exists():
         raise ValueError(
             f"{folder.name}/{file.name} is missing (save the encoder with a current sentence-transformers)"
         )
+
     tensors = import_extra("safetensors.numpy", "text", NEEDED_BY).load_file(file)
     weight = tensors["linear.weight"].astype(np.float32)
     bias = tensors.get("linear.bias", np.zeros(len(weight))).astype(np.float32)

@@ -40,17 +40,24 @@ class TextEncoder:
         self._spec = spec
         self._recipe = files.recipe
         self._max_characters = _CHARACTERS_PER_TOKEN * files.recipe.max_tokens
+
         config = json.loads((files.path / TOKENIZER).read_bytes())
         if not spec.is_legacy:  # the file has the settings of its last use, not the model's limit
             config |= {"truncation": None, "padding": None}
-        read = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(json.dumps(config))
-        self._tokenizer = read.compile() if hasattr(read, "compile") else read  # from version 1 on
+        tokenizer = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(
+            json.dumps(config)
+        )
+        self._tokenizer = (
+            tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
+        )  # from version 1 on
+
         # The token that ends every text, if there is one.
         end = self._tokenize("")[-1:]
         self._end_tokens = end if self._tokenize("a")[-1:] == end else []
         self._prompt_tokens = 0
         if files.recipe.prompt and not files.recipe.pools_prompt:
             self._prompt_tokens = len(self._tokenize(files.recipe.prompt)) - len(self._end_tokens)
+
         self._session = onnx_session(str(files.path / MODEL), "text")
         self._inputs = {
             node.name: np.int32 if node.type == "tensor(int32)" else np.int64
@@ -65,6 +72,7 @@ class TextEncoder:
                 "1_Pooling/config.json",
                 spec.name,
             )
+
         self._lock = threading.Lock()
         self._cache: OrderedDict[int, F32] = OrderedDict()
         self.size = len(self._encode_one("a"))
@@ -83,22 +91,22 @@ class TextEncoder:
     def encode(self, text: str) -> F32:
         """Return the embedding of a text as float32[size]. Do not modify the result."""
         key = self._cache_key(text)
-        found = self._cache.get(key)
-        if found is None:
-            found = self._encode_one(text)
+        vector = self._cache.get(key)
+        if vector is None:
+            vector = self._encode_one(text)
         with self._lock:
-            self._cache[key] = found
+            self._cache[key] = vector
             self._cache.move_to_end(key)
-            if len(self._cache) * found.nbytes > _CACHE_BYTES:
+            if len(self._cache) * vector.nbytes > _CACHE_BYTES:
                 self._cache.popitem(last=False)
-        return found
+        return vector
 
     def _cache_key(self, text: str) -> int:
         return xxh3_128_intdigest(text[: self._max_characters].encode())
 
     def _tokenize(self, text: str) -> list[int]:
-        found = self._tokenizer.encode(text.lower() if self._recipe.lowercase else text)
-        pairs = zip(found.ids, found.attention_mask, strict=True)
+        encoding = self._tokenizer.encode(text.lower() if self._recipe.lowercase else text)
+        pairs = zip(encoding.ids, encoding.attention_mask, strict=True)
         return [token for token, is_real in pairs if is_real]
 
     def _encode_one(self, text: str) -> F32:
@@ -108,15 +116,21 @@ class TextEncoder:
         if len(tokens) > recipe.max_tokens:
             end = tokens[-1:] if self._spec.is_legacy else self._end_tokens
             tokens = tokens[: recipe.max_tokens - len(end)] + end
+
         ids = np.array([tokens])
-        given = {"input_ids": ids, "attention_mask": ids * 0 + 1, "token_type_ids": ids * 0}
-        given["position_ids"] = np.arange(len(tokens))[None]
-        inputs = {name: given[name].astype(kind) for name, kind in self._inputs.items()}
+        offered = {
+            "input_ids": ids,
+            "attention_mask": np.ones_like(ids),
+            "token_type_ids": np.zeros_like(ids),
+            "position_ids": np.arange(len(tokens))[None],
+        }
+        inputs = {name: offered[name].astype(kind) for name, kind in self._inputs.items()}
         output = self._session.run([self._output], inputs)[0]
         vectors = output.reshape(-1, output.shape[-1]).astype(np.float32)
         if self._is_pooled:
             vector: F32 = vectors[0]
             return l2_normalize(vector) if recipe.steps[-1:] == (l2_normalize,) else vector
+
         first = min(self._prompt_tokens, len(vectors) - 1)
         positions = np.arange(first + 1, len(vectors) + 1, dtype=np.float32)
         modes = recipe.pooling or ("mean",)

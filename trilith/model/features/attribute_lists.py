@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from trilith.model.features.spec import FeatureSpec
 
 # A row holds its time, the number of values, two 24-bit halves for each value, and its sort key.
-_COUNT, _VALUES = 1, 2
+_COUNT = 1
+_VALUES = 2
 _HALF_BITS = 24
 
 
@@ -50,12 +51,13 @@ class AttributeLists(AttributeEnricher):
     crosses: tuple[Cross, ...]
     expires: bool = False
 
-    table, rule = "@lists", KeepLatest()
+    table = "@lists"
+    rule = KeepLatest()
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        found = tuple(f for f in spec.features if isinstance(f, MultiValued) and f.attribute_of)
-        return cls(found, crosses_containing(found, spec), expires)
+        features = tuple(f for f in spec.features if isinstance(f, MultiValued) and f.attribute_of)
+        return cls(features, crosses_containing(features, spec), expires)
 
     @property
     def width(self) -> int:
@@ -68,19 +70,23 @@ class AttributeLists(AttributeEnricher):
         for feature, places in zip(self.features, keys.places, strict=True):
             column = examples.columns[feature.name]
             stored = read_stored_lists(rows, slot_prefix(feature.name, feature.slot))
+
             is_plain_read = examples.ticks is None and examples.batch.cleared is None
             if is_plain_read and not len(column.fids) and places.min(initial=0) >= 0:
                 examples.columns[feature.name] = stored.take(places)
                 continue
+
             has_values = column.lengths > 0
             column = column.filter_ids(~is_missing(column.fids))
             has_values |= examples.batch.cleared_mask(feature.name)
             source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
             _write_lists(updates, new, column.take(written, feature.max_values))
-            # Each example takes its own values, those of an earlier example, or a stored row.
+
+            # Each example takes its own values, those of example source - 1, or a stored row if its source is 0.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
             examples.columns[feature.name] = FidColumn.concatenate([column, stored]).take(chosen)
+
         self._recompute_crosses(examples.columns)
         return Enriched(keys.fids, rows, updates)
 
@@ -93,7 +99,8 @@ class AttributeLists(AttributeEnricher):
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for feature in self.features:
-            if rows.has_typed_column(name := served_column_name(feature)):
+            name = served_column_name(feature)
+            if rows.has_typed_column(name):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
                 is_logged = ~null_mask(rows.column(feature.name, name))
                 columns[feature.name] = columns[feature.name].with_rows_replaced(is_logged, served)
@@ -105,8 +112,8 @@ def read_stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
     """Return the feature IDs that each row holds, given the prefix of their slot."""
     words = rows.view(np.uint32)
     counts = words[:, _COUNT].astype(np.int64)
-    at, low = _value_positions(counts)
-    fids = words[at, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[at, low]
+    owners, low = _value_positions(counts)
+    fids = words[owners, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[owners, low]
     return FidColumn(fids | prefix, np.append(0, np.cumsum(counts)))
 
 
@@ -114,12 +121,15 @@ def _write_lists(rows: F32, changed: I64, column: FidColumn) -> None:
     """Store the IDs of example i in the row changed[i]."""
     words = rows.view(np.uint32)
     values = fids_to_values(column.fids)
-    at, low = _value_positions(column.lengths)
+    owners, low = _value_positions(column.lengths)
     words[changed, _COUNT] = column.lengths
-    words[changed[at], low + 1], words[changed[at], low] = np.divmod(values, 1 << _HALF_BITS)
+    high_halves, low_halves = np.divmod(values, 1 << _HALF_BITS)
+    words[changed[owners], low] = low_halves
+    words[changed[owners], low + 1] = high_halves
 
 
 def _value_positions(counts: I64) -> tuple[I64, I64]:
     """Return the row and the first word of each value, given the number of values in each row."""
-    at = np.repeat(np.arange(len(counts)), counts)
-    return at, _VALUES + 2 * (np.arange(len(at)) - (np.cumsum(counts) - counts)[at])
+    owners = np.repeat(np.arange(len(counts)), counts)
+    index_in_row = np.arange(len(owners)) - (np.cumsum(counts) - counts)[owners]
+    return owners, _VALUES + 2 * index_in_row

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from trilith.model.features.spec import FeatureSpec
 
 # These settings do not affect the stored value.
-_BESIDE = ("name", "slot", "table", "missing", "attribute_of", "pooling")
+_UNHASHED_SETTINGS = ("name", "slot", "table", "missing", "attribute_of", "pooling")
 # Arbitrary 48-bit patterns that give the two parts of an exact value their own rows.
-_PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
+_EXACT_PART_SALTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 _NOT_STORED = np.uint64(IDENTITY_MASK + 1)
 
 
@@ -88,15 +88,19 @@ class Attributes(AttributeEnricher):
     expires: bool = False
     filtered: tuple[Numeric, ...] = ()
 
-    table, rule, width = "@attributes", AppendLatest(), ENTRY_WIDTH
+    table = "@attributes"
+    rule = AppendLatest()
+    width = ENTRY_WIDTH
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        own = (feature for feature in spec.features if feature.attribute_of)
-        found = tuple(feature for feature in own if not (feature.is_vector or feature.has_many))
+        attributes = (feature for feature in spec.features if feature.attribute_of)
+        scalars = tuple(
+            feature for feature in attributes if not (feature.is_vector or feature.has_many)
+        )
         return cls(
-            found,
-            crosses_containing(found, spec),
+            scalars,
+            crosses_containing(scalars, spec),
             spec.layout.numbers,
             expires,
             spec.filterable_numerics,
@@ -112,38 +116,49 @@ class Attributes(AttributeEnricher):
         columns = examples.columns
         dense = examples.writable_dense()
         updates = np.zeros_like(rows)
-        exact = examples.batch.exact
-        parts = iter(keys.places[len(self.features) :])
-        for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
-            given = examples.mask_to_store(~np.isnan(values))
-            for bits in pack_exact_numbers(values, dense[:, self.numbers.index(number.name)]):
-                entries = SequenceEntries(given, bits.view(np.int64))
-                latest_list_values(examples, next(parts), entries, rows.copy(), updates, 1)
+        if examples.batch.exact is not None:
+            self._store_exact_values(examples, examples.batch.exact, keys, rows, updates)
+
         stored = _stored_bits(rows, keys.places[: len(self.features)])
         for feature, places, latest in zip(self.features, keys.places, stored, strict=False):
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids
-                lacks = is_missing(values)
+                is_absent = is_missing(values)
                 bits = values & np.uint64(IDENTITY_MASK)
             else:
                 numbers = dense[:, self.numbers.index(feature.name)]
-                lacks = np.isnan(numbers)
+                is_absent = np.isnan(numbers)
                 bits = numbers.copy().view(np.uint32).astype(np.uint64)
             if examples.batch.cleared is not None:  # the missing value is then stored
-                lacks &= ~examples.batch.cleared_mask(feature.name)
+                is_absent &= ~examples.batch.cleared_mask(feature.name)
+
             if examples.ticks is not None:  # in training, earlier slates of the batch count too
-                entries = SequenceEntries(examples.mask_to_store(~lacks), bits.view(np.int64))
-                found = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
-                latest[found.lengths > 0] = found.fids
-            filled = lacks & (latest != _NOT_STORED)
+                entries = SequenceEntries(examples.mask_to_store(~is_absent), bits.view(np.int64))
+                in_batch = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
+                latest[in_batch.lengths > 0] = in_batch.fids
+
+            filled = is_absent & (latest != _NOT_STORED)
             if isinstance(feature, FidFeature):
                 prefix = slot_prefix(feature.name, feature.slot)
                 columns[feature.name] = FidColumn(np.where(filled, latest | prefix, values))
             elif isinstance(feature, DenseFeature):
                 numbers[filled] = latest[filled].astype(np.uint32).view(np.float32)
                 numbers[np.isnan(numbers)] = feature.default_input
+
         self._recompute_crosses(columns)
         return Enriched(keys.fids, rows, updates)
+
+    def _store_exact_values(
+        self, examples: Examples, exact: Exact, keys: Keys, rows: F32, updates: F32
+    ) -> None:
+        """Add the two parts of each filtered number to `updates`. Their keys follow those of the features."""
+        dense = examples.writable_dense()
+        part_places = iter(keys.places[len(self.features) :])
+        for feature, values in zip(self.filtered, exact.T, strict=False):
+            is_stored = examples.mask_to_store(~np.isnan(values))
+            for bits in pack_exact_numbers(values, dense[:, self.numbers.index(feature.name)]):
+                entries = SequenceEntries(is_stored, bits.view(np.int64))
+                latest_list_values(examples, next(part_places), entries, rows.copy(), updates, 1)
 
     def stored_exact_values(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
         """Return each example's stored exact value of a numeric feature, or NaN if none is stored.
@@ -157,24 +172,25 @@ class Attributes(AttributeEnricher):
         inputs = np.where(
             present[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan)
         )
-        found = unpack_exact_numbers(bits[1], bits[2], inputs)
-        found[np.isnan(inputs)] = np.nan
-        if (inexact := np.isnan(found) & ~np.isnan(inputs)).any():
-            found[inexact] = feature.estimate_raw_values(inputs[inexact])
-        return found
+
+        exact = unpack_exact_numbers(bits[1], bits[2], inputs)
+        exact[np.isnan(inputs)] = np.nan
+        inexact = np.isnan(exact) & ~np.isnan(inputs)
+        if inexact.any():
+            exact[inexact] = feature.estimate_raw_values(inputs[inexact])
+        return exact
 
     def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
         """Return the attribute values for the impression log, as integer bit patterns to avoid rounding."""
-        return {
-            served_column_name(feature): pa.array(
-                fids_to_values(batch.columns[feature.name].fids)
-                if isinstance(feature, FidFeature)
-                else batch.dense[:, self.numbers.index(feature.name)]
-                .view(np.uint32)
-                .astype(np.int64)
-            )
-            for feature in self.features
-        }
+        columns = {}
+        for feature in self.features:
+            if isinstance(feature, FidFeature):
+                bits = fids_to_values(batch.columns[feature.name].fids)
+            else:
+                numbers = batch.dense[:, self.numbers.index(feature.name)]
+                bits = numbers.view(np.uint32).astype(np.int64)
+            columns[served_column_name(feature)] = pa.array(bits)
+        return columns
 
     def with_served_values(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
@@ -184,6 +200,7 @@ class Attributes(AttributeEnricher):
             served = np.empty(0) if column is None else parse_numbers(column).values
             valid = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
             bits = served[valid].astype(np.uint64)
+
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids.copy()
                 values[valid] = bits | slot_prefix(feature.name, feature.slot)
@@ -192,6 +209,7 @@ class Attributes(AttributeEnricher):
                 numbers = dense[:, self.numbers.index(feature.name)]
                 numbers[valid] = bits.astype(np.uint32).view(np.float32)
                 numbers[~np.isfinite(numbers)] = feature.default_input
+
         self._recompute_crosses(columns)
         return replace(batch, columns=columns, dense=dense)
 
@@ -205,7 +223,8 @@ def _stored_bits(rows: F32, places: I64) -> U64:
 
 def attribute_times_us(feature: Feature, owners: U64, pull: Pull) -> I64:
     """Return the event times of some IDs' stored values of a single-valued attribute, or a negative number."""
-    rows = pull({Attributes.table: owners ^ attribute_owner_and_salt(feature)[1]})[Attributes.table]
+    _, salt = attribute_owner_and_salt(feature)
+    rows = pull({Attributes.table: owners ^ salt})[Attributes.table]
     ticks, *_, low, high = rows.view(np.uint32).astype(np.int64).T
     return times_of_sort_keys(ticks, low, high)
 
@@ -219,13 +238,13 @@ def crosses_containing(features: Sequence[Feature], spec: FeatureSpec) -> tuple[
 def _exact_value_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
     """Return the three storage keys of a numeric attribute: its model input, and its exact value in two."""
     owner, salt = attribute_owner_and_salt(feature)
-    return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]
+    return [(owner, salt ^ np.uint64(part)) for part in (0, *_EXACT_PART_SALTS)]
 
 
 def attribute_owner_and_salt(feature: Feature) -> tuple[str, np.uint64]:
     """Return the ID feature that an attribute belongs to, and a salt hashed from the attribute's settings."""
     settings = sorted(
-        (k, str(v)) for k, v in feature.identity_settings().items() if k not in _BESIDE
+        (k, str(v)) for k, v in feature.identity_settings().items() if k not in _UNHASHED_SETTINGS
     )
     salt = xxh3_64_intdigest(repr((feature.kind, settings)).encode()) & IDENTITY_MASK
     return feature.attribute_of or "", np.uint64(salt)

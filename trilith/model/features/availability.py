@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 # These values withdraw an item in every job. "False" and "FALSE" have the ID of "false".
 _ALWAYS_UNAVAILABLE = ("false", "0", "no", "No", "NO")
+# An integer is its own ID, whereas the hash of a word is almost always larger than this.
+_LEAST_HASH = 1 << 32
 
 
 def _with_separators(*phrases: str) -> frozenset[str]:
@@ -50,8 +52,9 @@ AVAILABLE_WORDS = _with_separators(
 
 def unavailable_values(setting: UnavailableSetting) -> list[str]:
     """Return the values of a categorical attribute that withdraw an item."""
-    more = _spellings(UNAVAILABLE_WORDS) if setting == "auto" else setting or ()
-    return [*_ALWAYS_UNAVAILABLE, *more]
+    if setting == "auto":
+        return [*_ALWAYS_UNAVAILABLE, *_spellings(UNAVAILABLE_WORDS)]
+    return [*_ALWAYS_UNAVAILABLE, *(setting or ())]
 
 
 @dataclass(frozen=True)
@@ -70,13 +73,13 @@ class Availability:
         if not isinstance(feature, FidFeature):
             numbers = rows.numeric_column(feature.name, feature.columns[0]).values
             return ~np.isnan(numbers), numbers <= 0
+
         values = fids_to_values(feature.extract(rows.isolated_view(), {}).fids)
         unavailable, available = self._identities
         has_value = values != MISSING_IDENTITY
         is_unavailable = np.isin(values, unavailable)
-        words = values[
-            has_value & ~is_unavailable & (values >= 1 << 32)
-        ]  # an integer is its own ID
+
+        words = values[has_value & ~is_unavailable & (values >= _LEAST_HASH)]
         if self.setting in (None, "auto") and not np.isin(words, available).all():
             rows.notes.add(
                 f"{feature.name} (serve.recommend.available) has unknown words, whose items count as "

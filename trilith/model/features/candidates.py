@@ -38,12 +38,19 @@ class FieldIds(NamedTuple):
         layout, size, order, shared, entries = self
         fids = entries.fids
         offsets = entries.offsets
+
         columns = {}
         positions = dict(zip(order.tolist(), range(len(order)), strict=True))
         for number in fields:
             field = layout.fields[number]
-            at = positions[number]
-            begin, count = (at, 1) if at < shared else (shared + (at - shared) * size, size)
+            position = positions[number]
+            if position < shared:
+                begin = position
+                count = 1
+            else:
+                begin = shared + (position - shared) * size
+                count = size
+
             if field.pooling:
                 column = entries.slice(slice(begin, begin + count))
                 if column.weights is not None and not field.weighted:
@@ -64,6 +71,7 @@ class FieldIds(NamedTuple):
         layout, size, order, shared, entries = self
         is_kept = np.bincount(fields, minlength=len(layout.fields))[order] == 0
         mask = np.concatenate([is_kept[:shared], is_kept[shared:].repeat(size)])
+
         if entries.offsets is None:
             entries = FidColumn(entries.fids[mask])
         else:
@@ -74,10 +82,10 @@ class FieldIds(NamedTuple):
 
     def with_fields(self, columns: Mapping[int, FidColumn]) -> FieldIds:
         """Return the IDs with further fields, by index. A column with a single example is shared."""
-        shared = {at: column for at, column in columns.items() if has_one_example(column)}
-        own = {at: column for at, column in columns.items() if at not in shared}
-        order = np.array([*shared, *self.order.tolist(), *own], np.int64)
-        parts = [*shared.values(), self.entries, *own.values()]
+        shared = {index: column for index, column in columns.items() if has_one_example(column)}
+        per_candidate = {index: column for index, column in columns.items() if index not in shared}
+        order = np.array([*shared, *self.order.tolist(), *per_candidate], np.int64)
+        parts = [*shared.values(), self.entries, *per_candidate.values()]
         if any(part.weights is not None for part in parts):
             parts = [_with_unit_weights(part) if part.weights is None else part for part in parts]
         entries = FidColumn.concatenate(parts)
@@ -136,13 +144,17 @@ class Candidates(NamedTuple):
 
     def fids_of(self, feature: str) -> U64:
         """Return a feature's ID for each candidate, or a single ID if the candidates share it."""
-        at = self.order.tolist().index(self.layout.field_names.index(feature))
-        begin = at if at < self.shared else self.shared + (at - self.shared) * self.size
+        position = self.order.tolist().index(self.layout.field_names.index(feature))
+        begin = (
+            position
+            if position < self.shared
+            else self.shared + (position - self.shared) * self.size
+        )
         places = self.places
         if self.lists is not None:
             places = self.lists.places
             begin = self.lists.offsets[begin]
-        return self.fids[places[begin : begin + (1 if at < self.shared else self.size)]]
+        return self.fids[places[begin : begin + (1 if position < self.shared else self.size)]]
 
     def row_indices(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
         """Return FieldIds.columns(), with an index into `fids` and the unpooled rows in place of each ID."""
@@ -163,28 +175,39 @@ class Candidates(NamedTuple):
     def pooled(self, offsets: I64, poolings: I64, weights: F32 | None = None) -> Candidates:
         """Return the candidates with one temporary row for each list of `places`; see Lists."""
         places = self.places
-        given = as_kernel_input(self.rows)
+        unpooled = as_kernel_input(self.rows)
         factors = None if weights is None else self._id_factors(offsets, weights)
-        lists = Lists(places, offsets, given, poolings, weights, factors)
+        lists = Lists(places, offsets, unpooled, poolings, weights, factors)
+
         if factors is not None:  # weighted IDs refer to scaled copies of their rows
             scaled = np.flatnonzero(factors != 1)
             places = places.copy()
-            copies = given.take(places[scaled], axis=0) * factors[scaled, None]
-            places[scaled] = np.arange(len(given), len(given) + len(scaled))
-            given = np.concatenate([given, copies])
-        rows = np.empty((len(offsets) - 1, given.shape[1]), np.float32)
-        fields = poolings, self.order, self.shared, self.size
-        pool_entries(places, offsets, given.reshape(-1), *fields, rows.reshape(-1))
+            copies = unpooled.take(places[scaled], axis=0) * factors[scaled, None]
+            places[scaled] = np.arange(len(unpooled), len(unpooled) + len(scaled))
+            unpooled = np.concatenate([unpooled, copies])
+
+        rows = np.empty((len(offsets) - 1, unpooled.shape[1]), np.float32)
+        pool_entries(
+            places,
+            offsets,
+            unpooled.reshape(-1),
+            poolings,
+            self.order,
+            self.shared,
+            self.size,
+            rows.reshape(-1),
+        )
         return self._replace(places=np.arange(len(rows)), rows=rows, lists=lists)
 
     def _id_factors(self, offsets: I64, weights: F32) -> F32:
         entries = FidColumn(self.places.view(np.uint64), offsets, weights)
         factors = np.ones(len(weights), np.float32)
         end = 0
-        for at, number in enumerate(self.order.tolist()):
+        for position, number in enumerate(self.order.tolist()):
             begin = end
-            end = end + (1 if at < self.shared else self.size)
-            if (field := self.layout.fields[number]).weighted:
+            end = end + (1 if position < self.shared else self.size)
+            field = self.layout.fields[number]
+            if field.weighted:
                 column = entries.slice(slice(begin, end))
                 factors[offsets[begin] : offsets[end]] = field.id_factors(column)
         return factors
@@ -200,35 +223,52 @@ class Candidates(NamedTuple):
         layout = self.layout
         n = self.size
         lists = self.lists
-        whole = self.place_matrix()
-        entries = FidColumn(whole.reshape(-1).view(np.uint64))
+
+        # `entries` is one long column of row indices, with the n candidates of each field in turn.
+        matrix = self.place_matrix()
+        entries = FidColumn(matrix.reshape(-1).view(np.uint64))
         fids = self.fids
         rows = self.rows
         if lists is not None and pooled:
             fids = np.zeros(len(rows), np.uint64)
         elif lists is not None:
             entries = FidColumn(lists.places.view(np.uint64), lists.offsets)
-            entries = PackedColumns.from_long_column(entries, ("",)).take(whole.reshape(-1))[""]
+            # This is entries.take(), through the kernel of packed columns.
+            entries = PackedColumns.from_long_column(entries, ("",)).take(matrix.reshape(-1))[""]
             rows = lists.rows
+
         indices = PackedColumns.from_long_column(entries, layout.field_names)
         if entries.offsets is not None:
+            # Mark the single-valued fields as having no lists.
             singles = np.flatnonzero([not field.pooling for field in layout.fields])
-            indices.starts[singles], indices.lines[singles] = entries.offsets[singles * n], 0
+            indices.starts[singles] = entries.offsets[singles * n]
+            indices.lines[singles] = 0
+
         places = entries.fids.view(np.int64)
         table = layout.fields[0].table
         counts = np.bincount(places, minlength=len(fids)).astype(np.uint32)
         lookup = Lookup(fids, counts, PackedIndices(indices), places)
         columns = indices.with_fids(fids[places])
+
         if lists is not None and lists.weights is not None:
-            fields = {at: field.name for at, field in enumerate(layout.fields) if field.weighted}
-            if pooled:
-                weighted = {name: _with_unit_weights(columns[name]) for name in fields.values()}
-            else:
-                given = self.row_indices(fields, repeat=True).items()
-                weighted = {name: replace(own, fids=columns[name].fids) for name, own in given}
-            columns = PackedColumns(columns.names, *columns.arrays, weighted, is_compact=True)
+            columns = self._with_list_weights(columns, pooled=pooled)
+
         tables = {table: rows}
         if self.widths:
             tables = {name: as_kernel_input(rows[:, :width]) for name, width in self.widths.items()}
         batch = Batch(n, columns, self.numbers, np.zeros(n, np.int64))
         return Inputs(batch, dict.fromkeys(tables, lookup), tables, self.dense)
+
+    def _with_list_weights(self, columns: PackedColumns, *, pooled: bool) -> PackedColumns:
+        """Add the weights of the weighted lists. A pooled row already includes them, and gets the weight 1."""
+        fields = {
+            index: field.name for index, field in enumerate(self.layout.fields) if field.weighted
+        }
+        if pooled:
+            weighted = {name: _with_unit_weights(columns[name]) for name in fields.values()}
+        else:
+            lists = self.row_indices(fields, repeat=True)
+            weighted = {
+                name: replace(column, fids=columns[name].fids) for name, column in lists.items()
+            }
+        return PackedColumns(columns.names, *columns.arrays, weighted, is_compact=True)

@@ -148,13 +148,14 @@ class MultiValued(ValueFeature):
         fids, _, offsets = self._extract_values(rows.isolated_view() if self.truncate else rows)
         present = fids != missing_fid(slot_prefix(self.name, self.slot))
         weights = self._read_weights(rows, offsets, present)
-        found = FidColumn(fids, offsets, weights).filter_ids(present)
+        column = FidColumn(fids, offsets, weights).filter_ids(present)
+
         if self.attribute_of is not None:
             if self.truncate:
-                return found.take(np.arange(rows.size), self.max_values)
+                return column.take(np.arange(rows.size), self.max_values)
             problem = f"has more than {self.max_values} values; raise the feature's max_values"
-            rows.reject(found.lengths > self.max_values, self.name, self.column, problem)
-        return found
+            rows.reject(column.lengths > self.max_values, self.name, self.column, problem)
+        return column
 
     def fids_and_values(self, rows: InputRows) -> tuple[U64, Column]:
         return self._extract_values(rows.isolated_view() if self.truncate else rows)[:2]
@@ -167,6 +168,7 @@ class MultiValued(ValueFeature):
         if failed is not None:
             problem = _NESTED if is_list(lists.values.type) else NOT_TEXT
             self._reject_rows(rows, self.column, lists.offsets, failed, problem)
+
         values, offsets = self._split(rows, self.column, column, values, lists.offsets)
         if self.weights == self.column and pt.is_string(values.type):
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\1")
@@ -187,38 +189,43 @@ class MultiValued(ValueFeature):
 
     def _read_weights(self, rows: InputRows, offsets: I64, needed: Bool) -> F32 | None:
         """Return a weight for each value of the lists at `offsets`. Only `needed` ones must be valid."""
-        if (name := self.weights) is None:
+        name = self.weights
+        if name is None:
             return None
+
         column = rows.column(self.name, name)
         lists = as_lists(expand_maps(column) if name == self.column else column)
-        values, own = self._split(rows, name, column, lists.values, lists.offsets)
+        values, weight_offsets = self._split(rows, name, column, lists.values, lists.offsets)
         if name == self.column and pt.is_string(values.type):
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\2")
+
         # The job's markers of missing values, such as 0 or -1, are valid weights.
         weights = np.fmin(parse_numbers(values).values, np.inf)  # NaN becomes infinite
-        weights = self._align(rows, name, weights, own, offsets, np.inf)
+        weights = self._align(rows, name, weights, weight_offsets, offsets, np.inf)
         is_valid = np.abs(weights) <= _LARGEST_WEIGHT
         problem = f"must have a number from -1e12 to 1e12 for each ID of {self.column!r}"
         self._reject_rows(rows, name, offsets, needed & ~is_valid, problem)
         return np.where(is_valid, weights, 0).astype(np.float32)
 
-    def _align(self, rows: InputRows, name: str, values: Any, own: I64, like: I64, gap: Any) -> Any:
-        """Move the values of the parallel column `name` from the offsets `own` to the offsets `like`.
+    def _align(
+        self, rows: InputRows, name: str, values: Any, offsets: I64, target_offsets: I64, gap: Any
+    ) -> Any:
+        """Move the values of the parallel column `name` from their `offsets` to `target_offsets`.
 
         A row of another length is filled with the missing value `gap`, and is rejected if it had other values.
         """
-        fits = np.diff(own) == np.diff(like)
-        is_kept = fits.repeat(np.diff(own))
-        aligned = np.full(like[-1], gap)
+        fits = np.diff(offsets) == np.diff(target_offsets)
+        is_kept = fits.repeat(np.diff(offsets))
+        aligned = np.full(target_offsets[-1], gap)
         problem = "must have as many values as the list that it describes"
-        self._reject_rows(rows, name, own, ~is_kept & (values != gap), problem)
-        aligned[fits.repeat(np.diff(like))] = values[is_kept]
+        self._reject_rows(rows, name, offsets, ~is_kept & (values != gap), problem)
+        aligned[fits.repeat(np.diff(target_offsets))] = values[is_kept]
         return aligned
 
     def _reject_rows(self, rows: InputRows, name: str, offsets: I64, bad: Bool, why: str) -> None:
         """Reject the rows that contain a bad value. Row i's values start at offsets[i]."""
-        at = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
-        rows.reject(np.bincount(at, minlength=rows.size) > 0, self.name, name, why)
+        owners = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
+        rows.reject(np.bincount(owners, minlength=rows.size) > 0, self.name, name, why)
 
 
 @section
@@ -266,20 +273,27 @@ class IdSequence(MultiValued):
     def resolve(self, others: Mapping[str, Feature]) -> Self:
         if self.pooling == "attention" and (self.weights or not self.of):
             raise FeatureError(self.name, "attention needs `of` and no weights; use mean or sqrtn")
+
         slot = self.slot
         table = self.table
-        changes = {}
+        changes: dict[str, Any] = {}
         if self.of:
-            if not isinstance(item := others.get(self.of), Categorical):
+            item = others.get(self.of)
+            if not isinstance(item, Categorical):
                 raise FeatureError(self.name, f"of is {self.of!r}; name a categorical feature")
             slot = item.slot
             table = item.table
+
         if self.aligned_with:
             other = others.get(self.aligned_with)
             if not isinstance(other, IdSequence) or other.aligned_with:
                 raise FeatureError(self.name, "aligned_with must name a sequence without that key")
-            changes = {name: getattr(other, name) for name in ("last", "oldest_first", "padding")}
-            changes["leader"] = MultiValued(other.name, other.column, slot, other.separator)
+            changes = {
+                "last": other.last,
+                "oldest_first": other.oldest_first,
+                "padding": other.padding,
+                "leader": MultiValued(other.name, other.column, slot, other.separator),
+            }
         return replace(self, slot=slot, table=table, **changes)
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
@@ -289,9 +303,10 @@ class IdSequence(MultiValued):
         leading = fids
         gap = missing_fid(slot_prefix(self.name, self.slot))
         if self.leader:
-            leading, _, like = self.leader._extract_values(rows)  # noqa: SLF001  # of the base class
-            fids = self._align(rows, self.column, fids, offsets, like, gap)
-            offsets = like
+            leading, _, leader_offsets = self.leader._extract_values(rows)  # noqa: SLF001  # of the base class
+            fids = self._align(rows, self.column, fids, offsets, leader_offsets, gap)
+            offsets = leader_offsets
+
         is_entry = np.ones(len(fids), np.bool_)
         lengths = np.diff(offsets)
         # A single missing value, such as an empty string, stands for an empty list.
@@ -299,7 +314,9 @@ class IdSequence(MultiValued):
         is_entry[singles] = leading[singles] != gap
         if self.padding is not None:
             [identity] = text_identities([str(self.padding)], rows.missing)
-            is_entry &= leading != slot_prefix(self.name, self.slot) | np.uint64(identity)
+            padding_fid = slot_prefix(self.name, self.slot) | np.uint64(identity)
+            is_entry &= leading != padding_fid
+
         weights = self._read_weights(rows, offsets, is_entry & (fids != gap))
         column = FidColumn(fids, offsets, weights)
         order = np.arange(rows.size)
@@ -307,6 +324,7 @@ class IdSequence(MultiValued):
             column = column.select_ids(slice(None, None, -1), offsets[-1] - offsets[::-1])
             is_entry = is_entry[::-1]
             order = order[::-1]
+
         column = column.filter_ids(is_entry)
         if self.oldest_first or lengths.max(initial=0) > self.last:
             column = column.take(order, self.last)

@@ -66,6 +66,7 @@ def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> Non
         members = packed_statistic_names(name)
         if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(name):
             continue
+
         column = rows.column(SUBJECT, name)
         values, is_valid = unpack_column(column, len(members))
         is_bad = ~is_valid & ~null_mask(column)
@@ -73,9 +74,10 @@ def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> Non
             is_bad[is_valid] = np.isinf(values).any(axis=1)
         if is_bad.any():
             rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
+
         if members == names:
             out[is_valid] = values
         else:
-            own = [at for at, name in enumerate(names) if name in members]
-            theirs = [members.index(names[at]) for at in own]
-            out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
+            targets = [index for index, name in enumerate(names) if name in members]
+            sources = [members.index(names[index]) for index in targets]
+            out[np.flatnonzero(is_valid)[:, None], targets] = values[:, sources]

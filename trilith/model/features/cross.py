@@ -68,6 +68,7 @@ class Cross(FidFeature):
                 raise FeatureError(self.name, f"{problem}; cross a plain multi_valued feature")
             if member.has_many:
                 multi.append(name)
+
         if len(multi) > 1:
             raise FeatureError(
                 self.name,
@@ -84,17 +85,18 @@ class Cross(FidFeature):
         members = [done[name] for name in self.of]
         offsets = next((m.offsets for m in members if m.offsets is not None), None)
         prefix = slot_prefix(self.name, self.slot)
-        crossed: U64 | None = None
+
+        # If one member is a list, the IDs of the others are repeated for each of its values.
+        aligned: list[U64] = []
         for member in members:
-            fids = member.fids
             if offsets is not None and member.offsets is None:
-                fids = np.repeat(fids, np.diff(offsets))
-            if crossed is None:
-                crossed = fids
-                continue
+                aligned.append(np.repeat(member.fids, np.diff(offsets)))
+            else:
+                aligned.append(member.fids)
+
+        crossed = aligned[0]
+        for fids in aligned[1:]:
             out = np.empty(len(fids), np.uint64)
             cross_fids(crossed, fids, prefix, out)
             crossed = out
-        if crossed is None:
-            raise FeatureError(self.name, "a cross needs two or more different features")
         return FidColumn(crossed, offsets)

@@ -96,7 +96,8 @@ class Examples:
     dense: F32 = field(init=False)
 
     def __post_init__(self) -> None:
-        self.columns, self.dense = ChangedColumns(self.batch.columns), self.batch.dense
+        self.columns = ChangedColumns(self.batch.columns)
+        self.dense = self.batch.dense
 
     @classmethod
     def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
@@ -205,12 +206,14 @@ class Enrichment:
         self._steps: list[tuple[Enricher, list[Enricher]]] = [
             (enricher, []) for enricher in enrichers
         ]
-        known_at: dict[str, int] = {}
-        for at, enricher in enumerate(enrichers):
-            self._steps[max([0, *(known_at.get(n, 0) for n in enricher.key_features)])][1].append(
-                enricher
-            )
-            known_at |= {feature.name: at + 1 for feature in enricher.features}
+
+        # An enricher's rows are pulled at the first step at which all its key features are filled in.
+        ready_at: dict[str, int] = {}
+        for step, enricher in enumerate(enrichers):
+            pull_step = max((ready_at.get(name, 0) for name in enricher.key_features), default=0)
+            _, due = self._steps[pull_step]
+            due.append(enricher)
+            ready_at |= {feature.name: step + 1 for feature in enricher.features}
 
     def run(self, examples: Examples, pull: Pull) -> list[tuple[Enricher, Enriched]]:
         """Fill in the stateful features of the examples, and return each enricher's state updates."""
@@ -221,12 +224,13 @@ class Enrichment:
             if due:
                 wanted = {}
                 for due_enricher in due:
-                    own = keys[due_enricher.table] = due_enricher.keys(examples)
-                    wanted[due_enricher.table] = own.fids
+                    due_keys = keys[due_enricher.table] = due_enricher.keys(examples)
+                    wanted[due_enricher.table] = due_keys.fids
                 rows.update(pull(wanted))
-            found = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
-            if found is not None:
-                results.append((enricher, found))
+
+            enriched = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
+            if enriched is not None:
+                results.append((enricher, enriched))
         return results
 
 

@@ -44,6 +44,7 @@ def latest_list_values(
         # Serving reads the batch as one slate, so that no candidate's values reach another.
         slates = np.array([0, batch.size])
         ticks = np.ones(batch.size, np.int64)
+
     out = np.empty(batch.size * most, np.uint64)
     offsets = np.empty(batch.size + 1, np.int64)
     times = slates, ticks, event_sort_keys(batch.event_ts_us, batch.ranks)
@@ -73,15 +74,22 @@ def locate_latest_values(
     that have a value.
     """
     size = examples.batch.size
+
+    # Treat each row as a list of one entry. A stored entry has the value 0, and example i appends the value i + 1.
     last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
-    last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
+    last[:, 0] = rows[:, 0]
+    last[:, ENTRY:] = rows[:, -ORDER_WORDS:]
     entries = SequenceEntries(examples.mask_to_store(given), 1 + np.arange(size))
-    found = latest_list_values(examples, places, entries, last, added, 1)
+    latest = latest_list_values(examples, places, entries, last, added, 1)
+
     read = np.full(size, -1)
-    read[found.lengths > 0] = found.fids
+    read[latest.lengths > 0] = latest.fids
+
+    # An entry holds its value as two halves of 24 bits.
     ticks, low, high = added.view(np.uint32).T[:ENTRY]
     new = np.flatnonzero(ticks)
-    updates[new, 0], updates[new, -ORDER_WORDS:] = added[new, 0], added[new, ENTRY:]
+    updates[new, 0] = added[new, 0]
+    updates[new, -ORDER_WORDS:] = added[new, ENTRY:]
     return LatestSources(read, new, (high[new] << 24 | low[new]).astype(np.int64) - 1)
 
 

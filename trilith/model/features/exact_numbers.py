@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 Exact: TypeAlias = npt.NDArray[np.complex128]
 
 # Integers of these magnitudes have a remainder.
-LEAST_ROUNDED, MOST_ROUNDED = 2**53, 2**64
+LEAST_ROUNDED = 2**53
+MOST_ROUNDED = 2**64
 _INTEGER = re.compile(r"\s*([+-]?[0-9]{1,24})(?:\.0*)?\s*")
 # A remainder is within ±1,024, so it fits 12 bits with this offset.
 _OFFSET = 2_048
@@ -39,15 +40,15 @@ def read_exact_numbers(column: Column, missing: MissingStrings) -> Exact:
     if pt.is_float32(column.type) or pt.is_decimal(column.type):
         column = column.cast(pa.string())
     values = parse_numbers(column, missing).values
-    found: Exact = missing.shorten(values).astype(np.complex128)
+    exact: Exact = missing.shorten(values).astype(np.complex128)
+
     rows = np.flatnonzero((np.abs(values) >= LEAST_ROUNDED) & (np.abs(values) <= MOST_ROUNDED))
     if len(rows):
-        for row, text in zip(
-            rows.tolist(), as_strings(take_rows(column, rows))[0].to_pylist(), strict=True
-        ):
+        texts = as_strings(take_rows(column, rows))[0].to_pylist()
+        for row, text in zip(rows.tolist(), texts, strict=True):
             if digits := _INTEGER.fullmatch(text or ""):
-                found.imag[row] = int(digits[1]) - int(values[row])
-    return found
+                exact.imag[row] = int(digits[1]) - int(values[row])
+    return exact
 
 
 def pack_exact_numbers(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
@@ -55,6 +56,9 @@ def pack_exact_numbers(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
 
     The two integers and the model input are stored in separate table rows, so the second integer includes a
     checksum of the other two values.
+
+    first:   the high 48 bits of the float64
+    second:  its low 16 bits | the remainder (12 bits) | the checksum (20 bits)
     """
     bits = numbers.real.copy().view(np.uint64)
     high = bits >> np.uint64(16)
@@ -65,12 +69,17 @@ def pack_exact_numbers(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
 
 def unpack_exact_numbers(high: U64, low: U64, inputs: F32) -> Exact:
     """Decode the exact numbers that pack_exact_numbers() encoded. Absent entries and checksum mismatches give NaN."""
-    found = (high << np.uint64(16) | low >> np.uint64(32)).view(np.float64).astype(np.complex128)
-    found.imag = (low >> np.uint64(20) & np.uint64(0xFFF)).astype(np.float64) - _OFFSET
-    found[(low == 0) | (low & np.uint64(0xFFFFF) != _checksum(high, inputs))] = np.nan
-    return found
+    bits = (high << np.uint64(16)) | (low >> np.uint64(32))
+    remainders = (low >> np.uint64(20)) & np.uint64(0xFFF)
+    checksums = low & np.uint64(0xFFFFF)
+
+    exact = bits.view(np.float64).astype(np.complex128)
+    exact.imag = remainders.astype(np.float64) - _OFFSET
+    exact[(low == 0) | (checksums != _checksum(high, inputs))] = np.nan
+    return exact
 
 
 def _checksum(high: U64, inputs: F32) -> U64:
-    found: U64 = (high * _MIX ^ inputs.copy().view(np.uint32)) * _MIX >> np.uint64(44)
-    return found
+    mixed = ((high * _MIX) ^ inputs.copy().view(np.uint32)) * _MIX
+    checksums: U64 = mixed >> np.uint64(64 - 20)
+    return checksums

@@ -105,12 +105,12 @@ class Feature:
     def resolve(self, others: Mapping[str, Feature]) -> Self:
         """Resolve this feature's references to `others`. Raises FeatureError if a reference is invalid."""
         if self.attribute_of is not None:
-            found = require_single_id_feature(self, "an attribute", self.attribute_of, others)
-            if found.attribute_of is not None:
+            owner = require_single_id_feature(self, "an attribute", self.attribute_of, others)
+            if owner.attribute_of is not None:
                 raise FeatureError(
                     self.name,
-                    f"this feature is an attribute of {found.name!r}, which is itself an attribute of "
-                    f"{found.attribute_of!r}; use a feature that requests include",
+                    f"this feature is an attribute of {owner.name!r}, which is itself an attribute of "
+                    f"{owner.attribute_of!r}; use a feature that requests include",
                 )
         return self
 
@@ -255,20 +255,20 @@ def require_single_id_feature(
     feature: Feature, what: str, name: str, others: Mapping[str, Feature]
 ) -> FidFeature:
     """Look up a referenced feature. Raises FeatureError unless it exists and has one ID per example."""
-    found = others.get(name)
-    if found is None:
+    target = others.get(name)
+    if target is None:
         raise FeatureError(
             feature.name, f"this feature is {what} of {name!r}, but there is no such feature"
         )
-    parts = (found, *map(others.get, found.member_names))
-    several = any(isinstance(part, FidFeature) and part.has_many for part in parts)
-    if several or not isinstance(found, FidFeature):
+    parts = (target, *map(others.get, target.member_names))
+    has_many = any(isinstance(part, FidFeature) and part.has_many for part in parts)
+    if has_many or not isinstance(target, FidFeature):
         raise FeatureError(
             feature.name,
-            f"this feature is {what} of {name!r}, which is {found.kind}; use a feature with exactly one "
+            f"this feature is {what} of {name!r}, which is {target.kind}; use a feature with exactly one "
             "ID per example",
         )
-    return found
+    return target
 
 
 def format_exact_number(value: float) -> str:

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from trilith.model.features import FidField
     from trilith.model.fid_columns import PackedColumns
 
-_NO_OFFSETS, _NO_VALUES = np.empty(0, np.int64), np.empty(0, np.float32)
+_NO_OFFSETS = np.empty(0, np.int64)
+_NO_VALUES = np.empty(0, np.float32)
 
 
 class Flat(NamedTuple):
@@ -49,10 +50,13 @@ class Flattener:
         if self._weighted and flat.values is not None and flat.field_offsets is not None:
             for field in self._weighted:
                 column = batch.columns[field.name]
-                at = self._names.index(field.name)
-                begins = flat.field_offsets[at : -1 : len(self._names)]
+                index = self._names.index(field.name)
                 lengths = column.lengths
-                shifts = (begins + lengths - lengths.cumsum()).repeat(lengths)
+
+                # Each example's IDs move from their start in the column to their start in the flat array.
+                flat_starts = flat.field_offsets[index : -1 : len(self._names)]
+                column_starts = lengths.cumsum() - lengths
+                shifts = (flat_starts - column_starts).repeat(lengths)
                 flat.values[shifts + np.arange(len(shifts))] *= field.id_factors(column)
         return flat
 
@@ -63,10 +67,12 @@ class Flattener:
     def _interleave(self, columns: PackedColumns) -> Flat:
         size = columns.size
         fields = len(columns)
-        if not (self._has_lists or np.count_nonzero(columns.lines)):
+        has_lists = self._has_lists or np.count_nonzero(columns.lines)
+        if not has_lists:
             fids = np.empty(size * fields, np.uint64)
             interleave(*columns.arrays, self._poolings, fids, _NO_OFFSETS, _NO_VALUES)
             return Flat(fids, np.arange(size + 1) * fields, field_offsets=None, values=None)
+
         fids = np.empty(columns.id_counts()[self._poolings != ATTENTION].sum(), np.uint64)
         begins = np.empty(size * fields + 1, np.int64)
         values = np.empty(len(fids), np.float32)

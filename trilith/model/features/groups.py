@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from trilith.model.features.feature import Feature
 
 # Concatenating fewer or longer columns takes more time than extracting them separately.
-_LEAST_COLUMNS, _LONGEST_COLUMN = 4, 2_048
+_LEAST_COLUMNS = 4
+_LONGEST_COLUMN = 2_048
 # A long column has at most this many rows, so that its temporary arrays stay in the CPU's cache.
 _MOST_ROWS = 1 << 15
 _NO_TIMES = np.empty(0, np.int64)
@@ -53,14 +54,21 @@ class FeatureGroups:
         for feature in features:
             if not feature.is_elementwise or len(feature.columns) > 1:
                 continue
+
+            # A feature without its name, column and slot is the template that all members of its group share.
             blanks: dict[str, Any] = {"name": "", "column": ""}
             if isinstance(feature, FidFeature):
                 blanks |= {"slot": 0, "table": ""}
                 self._prefixes[feature.name] = feature.slot << IDENTITY_BITS
-            settings: Any = feature
-            members = groups.setdefault(replace(settings, **blanks), [])
-            members.append((feature.name, feature.columns[0]))
-        self._groups = [group for group in groups.items() if len(group[1]) >= _LEAST_COLUMNS]
+            settings: Any = feature  # every feature is a dataclass
+            template = replace(settings, **blanks)
+            groups.setdefault(template, []).append((feature.name, feature.columns[0]))
+
+        self._groups = [
+            (template, members)
+            for template, members in groups.items()
+            if len(members) >= _LEAST_COLUMNS
+        ]
 
     def extract(
         self, rows: InputRows, results: GroupResults, unless_in: Container[str] = ()
@@ -69,6 +77,7 @@ class FeatureGroups:
         size = rows.size
         if not 0 < size <= _LONGEST_COLUMN:
             return
+
         for template, members in self._groups:
             present = {
                 name: rows.column(name, column)
@@ -99,7 +108,8 @@ def _concatenate_by_type(
     """Yield the names of up to `most` features whose columns have one type, and those columns concatenated."""
     by_type: dict[pa.DataType, list[tuple[str, Column]]] = {}
     for name, column in by_feature.items():
-        if _can_concatenate(kind := column.type):
+        kind = column.type
+        if _can_concatenate(kind):
             by_type.setdefault(kind, []).append((name, column))
     for alike in by_type.values():
         for begin in range(0, len(alike) - _LEAST_COLUMNS + 1, most):

@@ -93,9 +93,8 @@ class History(FidFeature):
         return {"pooling": self.pooling}
 
     def resolve(self, others: Mapping[str, Feature]) -> Self:
-        item, _ = (
-            require_single_id_feature(self, "a history", name, others) for name in self.member_names
-        )
+        item = require_single_id_feature(self, "a history", self.of, others)
+        require_single_id_feature(self, "a history", self.by, others)
         return replace(self, slot=item.slot, table=item.table)
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
@@ -111,7 +110,8 @@ class Histories(Enricher):
     features: tuple[History, ...]
     expires: bool = False
 
-    table, rule = "@histories", AppendLatest()
+    table = "@histories"
+    rule = AppendLatest()
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
@@ -140,11 +140,13 @@ class Histories(Enricher):
         row = np.zeros((1, self.width), np.float32)
         for stored in pull({self.table: keys})[self.table]:
             row = self.rule.merge(row, stored[None])
+
+        # Read the merged row as the history of one example, which adds no item.
         zero = np.zeros(1, np.int64)
         examples = Examples(Batch(1, {}, np.empty((1, 0), np.float32), zero))
         nothing = SequenceEntries(np.zeros(1, np.bool_), zero)
-        found = latest_list_values(examples, zero, nothing, row, np.zeros_like(row), feature.last)
-        return replace(found, fids=found.fids | slot_prefix(feature.name, feature.slot))
+        history = latest_list_values(examples, zero, nothing, row, np.zeros_like(row), feature.last)
+        return replace(history, fids=history.fids | slot_prefix(feature.name, feature.slot))
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -152,15 +154,16 @@ class Histories(Enricher):
         labels = examples.batch.labels
         updates = np.zeros_like(rows)
         acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
+
         for feature, places in zip(self.features, keys.places, strict=True):
             items = examples.columns[feature.of].fids
             entries = SequenceEntries(acted & ~is_missing(items), fids_to_values(items))
             # Two features may share rows, so each one reads a copy.
-            found = latest_list_values(
+            histories = latest_list_values(
                 examples, places, entries, rows.copy(), updates, feature.last
             )
-            fids = found.fids | slot_prefix(feature.name, feature.slot)
-            examples.columns[feature.name] = replace(found, fids=fids)
+            fids = histories.fids | slot_prefix(feature.name, feature.slot)
+            examples.columns[feature.name] = replace(histories, fids=fids)
         return Enriched(keys.fids, rows, updates)
 
     def logged_columns(self, batch: Batch) -> Mapping[str, Column]:
@@ -176,11 +179,10 @@ class Histories(Enricher):
             if rows.has_typed_column(name):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
                 both = FidColumn.concatenate([served, columns[feature.name]])
-                lacks = null_mask(rows.column(feature.name, name))
+                is_unlogged = null_mask(rows.column(feature.name, name))
+                chosen = np.arange(batch.size) + is_unlogged * batch.size
                 # The model that served this may have had a longer history.
-                columns[feature.name] = both.take(
-                    np.arange(batch.size) + lacks * batch.size, feature.last
-                )
+                columns[feature.name] = both.take(chosen, feature.last)
         return replace(batch, columns=columns)
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.model.features import ValueFeature
 
 # Matches strings that may not be canonical. The rest, which are most, need no per-value conversion.
-_PERHAPS_ANOTHER = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"
+_MAYBE_NOT_CANONICAL = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"
 
 
 def extract_id_strings(
@@ -39,8 +39,8 @@ def extract_id_strings(
     fids: list[U64] = []
     texts: list[npt.NDArray[np.object_]] = []
     for feature in features:
-        found, values = feature.fids_and_values(rows)
-        unique, first = np.unique(found, return_index=True)
+        all_fids, values = feature.fids_and_values(rows)
+        unique, first = np.unique(all_fids, return_index=True)
         present = unique != missing_fid(slot_prefix(feature.name, feature.slot))
         fids.append(unique[present])
         texts.append(_canonical_bytes(take_rows(values, first[present])))
@@ -55,7 +55,7 @@ def _canonical_bytes(values: Column) -> npt.NDArray[np.object_]:
     """Return the canonical strings of non-null values, as bytes."""
     texts: Any = values.cast(pa.string())
     plain: list[bytes] = texts.cast(pa.binary()).to_pylist()
-    strange: Any = pc.match_substring_regex(texts, _PERHAPS_ANOTHER)
-    for place in np.flatnonzero(strange.to_numpy(zero_copy_only=False)).tolist():
+    is_suspect: Any = pc.match_substring_regex(texts, _MAYBE_NOT_CANONICAL)
+    for place in np.flatnonzero(is_suspect.to_numpy(zero_copy_only=False)).tolist():
         plain[place] = canonical_text(plain[place].decode()).encode()
     return np.array(plain, dtype=np.object_)

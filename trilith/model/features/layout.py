@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from trilith.model.selection import SelectionRules
     from trilith.ps.dense.spec import Parts
 
+# Pooling divides a list's sum by its length to this power.
 _LENGTH_POWERS: dict[str | None, float] = {"mean": 1.0, "sqrtn": 0.5}
+# The length that is assumed for a list other than a sequence, to size batches.
 _USUAL_LIST_LENGTH = 6
 # Pooling divides by at least this sum, so that a list whose weights are all 0 gives zeros.
 LEAST_WEIGHT_SUM = 1e-30
@@ -49,7 +51,10 @@ class FidField:
         return divisors
 
     def id_factors(self, column: FidColumn) -> F32:
-        """Return a factor for each ID's embedding, with which unweighted pooling gives the weighted result."""
+        """Return a factor for each ID's embedding, with which unweighted pooling gives the weighted result.
+
+        For a list of n weights w, this is w * n / sum(|w|) for `mean`, and w * sqrt(n / sum(w^2)) for `sqrtn`.
+        """
         weights = np.asarray(column.weights, np.float64)
         lengths = column.lengths
         if power := _LENGTH_POWERS.get(self.pooling):
@@ -97,8 +102,9 @@ class FeatureLayout:
     @cached_property
     def dense_slices(self) -> Mapping[str, slice]:
         """The slice of the dense input vector that each numeric feature occupies, by feature name."""
+        # A vector's first input has the feature's name. The names of the others end with a tab and that name.
         names = enumerate(self.numbers)
-        begins = [at for at, name in names if name.partition("\t")[2] not in self.vectors]
+        begins = [index for index, name in names if name.partition("\t")[2] not in self.vectors]
         ends = pairwise([*begins, self.dense_width])
         return {self.numbers[begin]: slice(begin, end) for begin, end in ends}
 
@@ -143,7 +149,7 @@ class FeatureLayout:
         """Return the positions of each table's feature IDs."""
         tables, by_slot = self._tables_by_slot
         owners = by_slot[(fids >> np.uint64(IDENTITY_BITS)).view(np.int64)]
-        return {table: np.flatnonzero(owners == at) for at, table in enumerate(tables)}
+        return {table: np.flatnonzero(owners == index) for index, table in enumerate(tables)}
 
     @cached_property
     def _tables_by_slot(self) -> tuple[list[str], I64]:

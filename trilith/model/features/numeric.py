@@ -53,11 +53,11 @@ _LOG1P_EDGE = -0.999
 # This many significant digits tell any two float32 apart.
 _FLOAT32_DIGITS = 9
 # Advice for values outside a transform's domain.
-_FOR_ALL = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
+_DOMAIN_ADVICE = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
 _TWO_READINGS = "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5"
 # The largest magnitude of a bucket number, so that it fits an integer identity.
 _LARGEST_BUCKET = 2.0**47
-_round_once = cache(lambda rules, boundaries: rules.round(boundaries))
+_cached_boundaries = cache(lambda rules, boundaries: rules.round(boundaries))
 
 
 @section
@@ -129,17 +129,20 @@ class Numeric(DenseFeature):
             raise FeatureError(
                 self.name, "write number_format like '#,###.# km', without date_format"
             )
+
         if self.attribute_of is not None and self.missing is None and not self.normalised:
             raise FeatureError(
                 self.name,
                 f"this feature is an attribute of {self.attribute_of!r} with fixed scaling, so it needs "
                 "a default; set one (such as missing: 0), or remove mean and scale",
             )
+
         if self.date_format not in (None, "iso", "excel"):
             try:
                 compile_time_pattern(self.date_format or "")
             except ValueError as error:
                 raise FeatureError(self.name, f"date_format: {error}") from error
+
         if self.transform not in get_args(Transform):
             raise FeatureError(
                 self.name,
@@ -149,6 +152,7 @@ class Numeric(DenseFeature):
             raise FeatureError(self.name, f"mean {self.mean} is not a finite number")
         if self.scale is not None and not (math.isfinite(self.scale) and self.scale > 0):
             raise FeatureError(self.name, f"scale {self.scale} is not a number above 0")
+
         if self.missing is not None:
             default = self.to_model_input(np.array(self.missing))
             if not np.abs(default) <= LARGEST_INPUT:
@@ -160,8 +164,8 @@ class Numeric(DenseFeature):
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
-        is_open = settings["mean"] is None and settings["scale"] is None
-        return cls(**settings, normalised=is_open and not is_unscaled)
+        has_no_scaling = settings["mean"] is None and settings["scale"] is None
+        return cls(**settings, normalised=has_no_scaling and not is_unscaled)
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -224,44 +228,43 @@ class Numeric(DenseFeature):
         any finite value is accepted. Values below the transform's domain rank below all others.
         """
         numbers = self.numbers(rows)
+
         # Subtracting a mean uncovers later digits. A plain input is rounded by its conversion to float32.
         if not self.mean and (self.transform != "none" or self.scale):
             numbers = replace(numbers, values=rows.missing.round(numbers.values))
         if self.date_format is not None and numbers.unreadable is not None:
             rows.reject(numbers.unreadable, self.name, self.column, "is not a date in date_format")
-        found = (
-            self._clip_inputs(rows, numbers)
-            if self.normalised
-            else self._scale_inputs(rows, numbers)
-        )
+
+        if self.normalised:
+            inputs = self._clip_inputs(rows, numbers)
+        else:
+            inputs = self._scale_inputs(rows, numbers)
+        if self.attribute_of is None:
+            return inputs
         # model.features.attributes fills in the missing values.
-        return (
-            found
-            if self.attribute_of is None
-            else np.where(numbers.missing_mask, np.float32(np.nan), found)
-        )
+        return np.where(numbers.missing_mask, np.float32(np.nan), inputs)
 
     @property
     def default_input(self) -> float:
-        return (
-            self.neutral_input
-            if self.missing is None
-            else float(self.to_model_input(np.array(self.missing)))
-        )
+        if self.missing is None:
+            return self.neutral_input
+        return float(self.to_model_input(np.array(self.missing)))
 
     def estimate_raw_values(self, inputs: F32) -> F64:
         """Estimate raw values from model inputs, choosing the shortest decimal that gives each input."""
         with np.errstate(all="ignore"):
             scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
-            found = near = self._invert_transform(scaled)
-            first_place = np.floor(np.log10(np.abs(near)))
+            shortest = estimates = self._invert_transform(scaled)
+            first_place = np.floor(np.log10(np.abs(estimates)))
+
+            # Round to ever fewer significant digits. Only positive powers of ten are exact, so use two factors.
             for digits in range(_FLOAT32_DIGITS, -1, -1):
                 places = digits - 1 - first_place
                 up = 10.0 ** np.maximum(places, 0)
                 down = 10.0 ** np.maximum(-places, 0)
-                short = np.round(near * up / down) * down / up
-                found = np.where(self.to_model_input(short) == inputs, short, found)
-        return found
+                rounded = np.round(estimates * up / down) * down / up
+                shortest = np.where(self.to_model_input(rounded) == inputs, rounded, shortest)
+        return shortest
 
     def _invert_transform(self, values: F64) -> F64:
         if self.transform == "none":
@@ -278,12 +281,13 @@ class Numeric(DenseFeature):
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
             return out
+
         if self.missing is not None:
             absent = numbers.missing_mask
             out = np.where(absent, self.to_model_input(np.array(self.missing)), out)
             good |= absent
         _reject_invalid_numbers(
-            self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, "")
+            self.name, self.column, rows, numbers, ~good, _DOMAIN_ADVICE.get(self.transform, "")
         )
         return np.where(good, out, np.float32(0))
 
@@ -313,13 +317,14 @@ class Numeric(DenseFeature):
             return np.copysign(np.log1p(np.abs(values)), values)
         if self.transform == "none":
             return values
-        found: F64 = np.log1p(values) if self.transform == "log1p" else np.sqrt(values)
+
+        transformed: F64 = np.log1p(values) if self.transform == "log1p" else np.sqrt(values)
         edge = _LOG1P_EDGE if self.transform == "log1p" else 0.0
         if not self.normalised or not (values < edge).any():
-            return found
+            return transformed
         if self.transform == "sqrt":
-            return np.where(values < edge, -np.sqrt(-values), found)
-        return np.where(values < edge, np.log1p(edge) - np.log1p(edge - values), found)
+            return np.where(values < edge, -np.sqrt(-values), transformed)
+        return np.where(values < edge, np.log1p(edge) - np.log1p(edge - values), transformed)
 
 
 @section
@@ -379,6 +384,7 @@ class Bucketised(FidFeature):
         finite = np.isfinite(numbers.values)
         if finite.all():
             return FidColumn(integer_fids(prefix, self._bucket_indices(rows, numbers.values)))
+
         _reject_invalid_numbers(
             self.name, self.column, rows, numbers, ~finite & ~numbers.missing_mask
         )
@@ -394,7 +400,7 @@ class Bucketised(FidFeature):
         """
         values = rows.missing.round(values)
         if self.boundaries is not None:
-            edges: F64 = _round_once(rows.missing, self.boundaries)
+            edges: F64 = _cached_boundaries(rows.missing, self.boundaries)
             return edges.searchsorted(values, side="right")
         if self.buckets == "log2":
             size = np.floor(np.log2(1.0 + np.abs(values)))
@@ -414,6 +420,7 @@ def _reject_invalid_numbers(
             two_readings = ambiguous_number_mask(rows.column(feature, column), unreadable)
             rows.reject(two_readings, feature, column, _TWO_READINGS)
         rows.reject(unreadable, feature, column, "is not a number")
+
     rows.reject(bad & numbers.missing_mask, feature, column, "is missing and has no default")
     rows.reject(bad & np.isinf(numbers.values), feature, column, "is infinite")
     large = np.abs(numbers.values) > LARGEST_INPUT

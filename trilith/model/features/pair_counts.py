@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -15,6 +16,7 @@ from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.kernels.pair_counts import read_and_count, write_pair_keys
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import PAIR_SLOT
+from trilith.model.fids import IDENTITY_BITS
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
 from trilith.ps.state.tables import state_table_spec
 
@@ -95,13 +97,17 @@ Member = Ids | Buckets
 
 
 class KeyRules(NamedTuple):
-    """The constant arguments of write_pair_keys(). The codes are those of the buckets, those of `ids`, and a zero."""
+    """The constant arguments of write_pair_keys().
 
-    ids: list[str]
-    buckets: I64
-    edges: F32
-    members: I64
-    prefixes: U64
+    That kernel gives each example a row of codes: one for each bucketed number, one for each ID feature, and a zero.
+    A key is a hash of two codes. The first key has no member, and counts all examples.
+    """
+
+    ids: list[str]  # the names of the ID features
+    buckets: I64  # [numbers, 3]: the dense column, the salt and the ignored bits
+    edges: F32  # [numbers, any], padded with NaN
+    members: I64  # [keys, 2]: indices of codes. An absent member has that of the zero.
+    prefixes: U64  # [keys]: the bits of each key's slot
 
 
 @dataclass(frozen=True)
@@ -118,7 +124,9 @@ class PairCounts(CountingEnricher):
     max_rows: int
     shares: Callable[[F32, Mapping[str, F32]], tuple[F32, F32]] | None = None
 
-    table, expires, served_column_names = PAIRS, False, ()
+    table = PAIRS
+    expires = False
+    served_column_names = ()
 
     @property
     def rule(self) -> LabelCounts:
@@ -126,23 +134,24 @@ class PairCounts(CountingEnricher):
 
     @property
     def width(self) -> int:
+        """A row has the number of examples, and for each label the weight of its examples and of its positives."""
         return 1 + 2 * len(self.labels)
 
     @cached_property
     def features(self) -> tuple[PairCount, ...]:
         keys = [CounterKey(tuple(member.name for member in members)) for members in self.counted]
         # A key that is counted at several resolutions needs several names.
-        finer = ["finer " * keys[:at].count(of) for at, of in enumerate(keys)]
+        finer = ["finer " * keys[:index].count(counter) for index, counter in enumerate(keys)]
         return tuple(
-            PairCount(of, measure, (resolution + label).rstrip(" "))
+            PairCount(counter, measure, (resolution + label).rstrip(" "))
             for label in self.labels
-            for of, resolution in zip(keys, finer, strict=True)
+            for counter, resolution in zip(keys, finer, strict=True)
             for measure in (_OF_NUMBERS if self.shares else _MEASURES)
         )
 
     @property
     def prior(self) -> float:
-        """The argument of read_and_count()."""
+        """The number of imaginary examples that shrink the odds of a numeric label, or 0 for binary labels."""
         return _PRIOR if self.shares else 0.0
 
     @property
@@ -155,32 +164,40 @@ class PairCounts(CountingEnricher):
 
     def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
         """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
-        own = {
+        ttl_by_slot = {
             slot: ttl_s[slot]
             for slot in map(_key_slot_for_features, self.counted)
             if slot != PAIR_SLOT
         }
-        rule = LabelCounts(-(-self.max_rows // shards))
-        return state_table_spec(self.table, self.width, rule, own | {PAIR_SLOT: None})
+        rule = LabelCounts(math.ceil(self.max_rows / shards))
+        return state_table_spec(self.table, self.width, rule, ttl_by_slot | {PAIR_SLOT: None})
 
     @cached_property
     def key_rules(self) -> KeyRules:
         used = dict.fromkeys(member for members in self.counted for member in members)
         buckets = [member for member in used if isinstance(member, Buckets)]
         ids = [member for member in used if isinstance(member, Ids)]
+
         longest = max((len(bucket.edges) for bucket in buckets), default=0)
         edges = np.full((len(buckets), longest), np.nan, np.float32)
         for row, bucket in zip(edges, buckets, strict=True):
             row[: len(bucket.edges)] = bucket.edges
         rules = [(bucket.column, bucket.salt, bucket.ignored_bits) for bucket in buckets]
+
         codes = [*buckets, *ids, None]
-        keys = [(), *self.counted]
+        member_codes = []
+        prefixes = []
+        for members in [(), *self.counted]:
+            padded = (*members, None, None)
+            member_codes.append([codes.index(padded[0]), codes.index(padded[1])])
+            prefixes.append(_key_slot_for_features(members) << IDENTITY_BITS)
+
         return KeyRules(
-            [member.name for member in ids],
-            np.array(rules, np.int64).reshape(-1, 3),
-            edges,
-            np.array([[*map(codes.index, (*members, None, None)[:2])] for members in keys]),
-            np.array([_key_slot_for_features(members) << 48 for members in keys], np.uint64),
+            ids=[member.name for member in ids],
+            buckets=np.array(rules, np.int64).reshape(-1, 3),
+            edges=edges,
+            members=np.array(member_codes),
+            prefixes=np.array(prefixes, np.uint64),
         )
 
     def key_arguments(self, numbers: F32) -> tuple[U64, tuple[Any, ...]]:
@@ -192,11 +209,13 @@ class PairCounts(CountingEnricher):
 
     def keys(self, examples: Examples) -> Keys:
         ids, arguments = self.key_arguments(np.ascontiguousarray(examples.dense))
-        for at, name in enumerate(self.key_rules.ids):
-            ids[:, at] = examples.columns[name].fids
+        for index, name in enumerate(self.key_rules.ids):
+            ids[:, index] = examples.columns[name].fids
         write_pair_keys(*arguments)
-        fids, places = examples.lookups.unique(arguments[-1].reshape(-1))
-        return Keys(fids, places.reshape(arguments[-1].shape).T)
+
+        keys = arguments[-1]  # [examples, keys]
+        fids, places = examples.lookups.unique(keys.reshape(-1))
+        return Keys(fids, places.reshape(keys.shape).T)
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:  # noqa: ARG002
         batch = examples.batch
@@ -204,6 +223,7 @@ class PairCounts(CountingEnricher):
         is_training = examples.ticks is not None
         if examples.is_scratch:
             self.dense_input_slice(out).fill(np.nan)
+
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
         amounts = self._increments(examples) if is_training else rows[:0]
         added = np.zeros_like(rows)
@@ -216,10 +236,13 @@ class PairCounts(CountingEnricher):
         views = True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
         weights = 1 if batch.weights is None else batch.weights[:, None]
+
         if self.shares is not None:
+            # A view has already added the share `pending`, so its action adds only the rest.
             labels, pending = self.shares(labels, examples.variables)
             views = True if examples.awaits_labels else views
             labels = np.where(views, labels, labels - pending)
+
         amounts = np.zeros((batch.size, self.width), np.float32)
         amounts[:, 1::2] = weights * (views & ~np.isnan(labels))
         amounts[:, 2::2] = weights * np.nan_to_num(labels)

@@ -85,7 +85,9 @@ class InputRows:
     def isolated_view(self) -> InputRows:
         """Return a view of the same rows. Rejecting a row in the view does not reject it here."""
         other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
-        other._numbers, other.notes, other.encodings = self._numbers, self.notes, self.encodings
+        other._numbers = self._numbers
+        other.notes = self.notes
+        other.encodings = self.encodings
         return other
 
     @property
@@ -98,13 +100,13 @@ class InputRows:
 
     def column(self, feature: str, name: str) -> Column:
         """Return a raw column. Raises FeatureError if it does not exist."""
-        at = self._index.get(name)
-        if at is None and self._shared is not None and name in self._shared_columns:
+        index = self._index.get(name)
+        if index is None and self._shared is not None and name in self._shared_columns:
             return take_rows(self._shared.column(name), np.zeros(self.size, np.int64))
-        if at is None:
+        if index is None:
             names = ", ".join(self._index) or "no columns"
             raise FeatureError(feature, f"column {name!r} is missing; the data has {names}")
-        return self._columns.column(at)
+        return self._columns.column(index)
 
     def optional_column(self, feature: str, name: str) -> Column | None:
         """Return a column with one value per row, or None if the column is absent or has the null type."""
@@ -160,16 +162,14 @@ class InputRows:
 
 def _list_column_reason(name: str, values: Column) -> str:
     """Return the rejection reason for a list column, with advice if it looks like a map."""
-    if pt.is_struct(values.type) or (
-        pt.is_string(values.type) and str(python_value(values[0])).startswith("{")
-    ):
+    holds_json_objects = pt.is_string(values.type) and str(python_value(values[0])).startswith("{")
+    if pt.is_struct(values.type) or holds_json_objects:
         return f"holds several objects where one value is needed; name a key or member of theirs, as {name}.NAME"
-    outer, found, _ = name.rpartition(".value")
-    return (
-        f"{_SEVERAL}; of a list of key and value name the key, as {outer}.KEY"
-        if found
-        else _SEVERAL
-    )
+
+    outer, value_suffix, _ = name.rpartition(".value")
+    if value_suffix:
+        return f"{_SEVERAL}; of a list of key and value name the key, as {outer}.KEY"
+    return _SEVERAL
 
 
 _SUBJECTS = {

@@ -30,6 +30,7 @@ DRAWN_SLATE = "@slate"
 DEFAULT_POOL = 20_000
 # Below this mean size, slates count as single records. It is low because overlooking real slates costs more.
 LEAST_MEAN_SIZE = 1.25
+# This bit marks the key of a record that has no slate ID.
 _ALONE = np.uint64(1 << 63)
 
 
@@ -52,11 +53,13 @@ class InferredSlates:
         """Return the stream position at which each row's slate starts. `keys` are those of `column`."""
         keys = np.zeros_like(keys) if self.is_time else keys
         order = np.argsort(keys, kind="stable")
+
         is_new = np.ones(len(keys), np.bool_)
         is_new[1:] = (np.diff(keys[order]) != 0) | (np.diff(order) >= self.reach)
         is_new[1:] |= np.diff(places[order]) >= SLATE_REACH  # the stream looks no further ahead
         if self.gap_us is not None:
             is_new[1:] |= np.abs(np.diff(times_us[order])) > self.gap_us
+
         starts = np.empty_like(places)
         starts[order] = places[order[is_new]][np.cumsum(is_new) - 1]
         return starts
@@ -70,8 +73,8 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingSt
     keys = np.arange(columns.num_rows, dtype=np.uint64) | _ALONE
     for slot, name in reversed(list(enumerate(names))):
         if name in columns.schema.names:
-            own = column_fids(np.uint64(0), to_identifiers(columns.column(name))[0], missing)
-            keys = np.where(is_anonymous(own), keys, own | np.uint64(slot << 48))
+            ids = column_fids(np.uint64(0), to_identifiers(columns.column(name))[0], missing)
+            keys = np.where(is_anonymous(ids), keys, ids | np.uint64(slot << 48))
     return keys
 
 
@@ -84,6 +87,7 @@ def slate_starts(keys: U64, places: I64) -> I64:
     """Return the stream position at which each row's slate starts. `places` holds the rows' positions."""
     if not len(keys):
         return places
+
     # Most slates are runs of adjacent rows, so only the runs are sorted.
     breaks = np.flatnonzero((keys[1:] != keys[:-1]) | (np.diff(places) >= SLATE_REACH)) + 1
     begins = np.append(0, breaks)
@@ -91,10 +95,12 @@ def slate_starts(keys: U64, places: I64) -> I64:
     order = np.argsort(keys[begins], kind="stable")
     first = begins[order]
     last = ends[order] - 1
+
+    has_other_key = keys[first[1:]] != keys[first[:-1]]
+    is_out_of_reach = places[first[1:]] - places[last[:-1]] >= SLATE_REACH
     is_new = np.ones(len(order), np.bool_)
-    is_new[1:] = (keys[first[1:]] != keys[first[:-1]]) | (
-        places[first[1:]] - places[last[:-1]] >= SLATE_REACH
-    )
+    is_new[1:] = has_other_key | is_out_of_reach
+
     starts = np.empty(len(order), np.int64)
     starts[order] = places[first[is_new]][np.cumsum(is_new) - 1]
     return np.repeat(starts, ends - begins)

@@ -95,8 +95,8 @@ class FeatureSpec:
         object.__setattr__(self, "features", tuple(self.features))
         if not self.features:
             raise FeatureError("(none)", "at least one feature is required")
+
         by_name: dict[str, Feature] = {}
-        table_of: dict[int, tuple[str, str]] = {}
         for feature in self.features:
             if feature.name in by_name:
                 raise FeatureError(feature.name, "two features have this name; rename one of them")
@@ -104,6 +104,13 @@ class FeatureSpec:
         object.__setattr__(
             self, "features", tuple(feature.resolve(by_name) for feature in self.features)
         )
+
+        self._check_slots()
+        self._check_fixed_values(by_name)
+
+    def _check_slots(self) -> None:
+        """Raise FeatureError if two features put the same slot into different tables."""
+        table_of: dict[int, tuple[str, str]] = {}
         for feature in self.features:
             if not isinstance(feature, FidFeature):
                 continue
@@ -114,14 +121,18 @@ class FeatureSpec:
                     f"slot {feature.slot} is in table {table!r} for {first!r} and in "
                     f"{feature.table!r} here; a slot belongs to one table",
                 )
+
+    def _check_fixed_values(self, by_name: Mapping[str, Feature]) -> None:
+        """Raise FeatureError if a feature rejects its own value of `in_requests`."""
         for name, rows in self.fixed_inference_rows.items():
             feature = by_name[name]
             if isinstance(feature, FidFeature):
                 feature.extract(rows, {})
             elif isinstance(feature, DenseFeature):
                 feature.extract(rows)
-            for found in rows.rejections.values():
-                raise FeatureError(name, f"in_requests: {self.held[name]!r} {found.problem}")
+            if rows.rejections:
+                problem = next(iter(rows.rejections.values())).problem
+                raise FeatureError(name, f"in_requests: {self.held[name]!r} {problem}")
 
     @cached_property
     def columns(self) -> tuple[str, ...]:
@@ -134,14 +145,14 @@ class FeatureSpec:
         return self._raw_columns_for(f for f in self.features if f.name not in self.held)
 
     def _raw_columns_for(self, features: Iterable[Feature]) -> tuple[str, ...]:
-        of = {column.name: tuple(column.of) for column in self.computed}
+        inputs_of = {column.name: tuple(column.of) for column in self.computed}
         read = (name for f in features for name in f.columns)
-        return tuple(dict.fromkeys(raw for name in read for raw in of.get(name, (name,))))
+        return tuple(dict.fromkeys(raw for name in read for raw in inputs_of.get(name, (name,))))
 
     @cached_property
     def fixed_inference_rows(self) -> Mapping[str, InputRows]:
         """A one-row input for each feature that has a fixed value at inference (`in_requests`)."""
-        of = {
+        column_of = {
             feature.name: feature.columns[0]
             for feature in self.features
             if feature.name in self.held
@@ -152,7 +163,7 @@ class FeatureSpec:
                 np.zeros(1, np.int64),
                 self.missing,
             )
-            for name, column in of.items()
+            for name, column in column_of.items()
         }
 
     @cached_property
@@ -193,10 +204,10 @@ class FeatureSpec:
         """Whether views and actions update count and history features at once, before labels are joined."""
         # A challenger's selection rules need clicks at once too, and attributes cannot leak a label.
         logged = (
-            own
+            logged_feature
             for enricher in self.enrichers
             if enricher.served_column_names
-            for own in enricher.features
+            for logged_feature in enricher.features
         )
         is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
         return not self.averaged_columns and (self.is_tallied or is_safe)
@@ -228,11 +239,11 @@ class FeatureSpec:
 
     def unrounded_numerics(self, rows: InputRows) -> Exact | None:
         """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
-        found = [
+        columns = [
             read_exact_numbers(feature.raw_values(rows.isolated_view()), self.missing)
             for feature in self.filterable_numerics
         ]
-        return np.stack(found, axis=1) if found else None
+        return np.stack(columns, axis=1) if columns else None
 
     @property
     def averaged_columns(self) -> tuple[str, ...]:
@@ -242,13 +253,13 @@ class FeatureSpec:
     @cached_property
     def layout(self) -> FeatureLayout:
         """The layout of the model's inputs: its ID features, their tables, and its numeric inputs."""
-        several = {f.name for f in self.fid_features if f.has_many}
+        multi_valued = {f.name for f in self.fid_features if f.has_many}
         fields = tuple(
             FidField(
                 f.name,
                 f.slot,
                 f.table,
-                pooling=None if several.isdisjoint((f.name, *f.member_names)) else f.pooling,
+                pooling=None if multi_valued.isdisjoint((f.name, *f.member_names)) else f.pooling,
                 target=f.target,
                 longest=f.max_ids,
                 weighted=isinstance(f, MultiValued) and f.weights is not None,
@@ -262,7 +273,9 @@ class FeatureSpec:
             tuple(f.name for f in self.dense if f.normalised),
             0 if self.statistics is None else len(self.statistics.inputs),
             tuple(f.name for f in self.dense if f.is_vector),
-            standardised=tuple(f.name for f in self.dense if getattr(f, "standardised", False)),
+            standardised=tuple(
+                f.name for f in self.dense if isinstance(f, Numeric) and f.standardised
+            ),
             paired=0 if self.pair_counts is None else len(self.pair_counts.features),
         )
 
@@ -295,7 +308,9 @@ class FeatureSpec:
         described += [
             [column.name, column.function.__qualname__, dict(column.of)] for column in self.computed
         ]
-        described += [dict(self.held)] if self.held else []
+        if self.held:
+            described.append(dict(self.held))
+
         text = json.dumps([_RULES_VERSION, described], sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
@@ -304,7 +319,8 @@ class FeatureSpec:
         features = tuple(features)
         needed = {name for feature in features for name in feature.columns}
         for column in reversed(self.computed):
-            needed.update(column.of if column.name in needed else ())
+            if column.name in needed:
+                needed.update(column.of)
         computed = tuple(column for column in self.computed if column.name in needed)
         return replace(self, features=features, computed=computed, enrichers=(), held={})
 
@@ -334,43 +350,77 @@ class FeatureSpec:
         size = columns.num_rows
         per_row = InputRows(columns, event_ts_us, self.missing, shared)
         once = None if shared is None else InputRows(shared, event_ts_us[:1], self.missing)
-        for computed in self.computed:
-            for rows, given in ((per_row, columns), (once, shared)):
-                if rows is not None and given is not None:
-                    for kind, failed in computed.failure_masks(given).items():
-                        rows.reject(failed, SUBJECT, computed.error_column, f"raised {kind}")
+        if self.computed:
+            self._reject_failed_computations(per_row, columns)
+            if once is not None and shared is not None:
+                self._reject_failed_computations(once, shared)
+
         held = self.fixed_inference_rows if requested else {}
         grouped = GroupResults()
         self._groups.extract(per_row, grouped, unless_in={*once.names} if once else ())
         if once is not None:
             self._groups.extract(once, grouped)
         ids = self._extract_ids(per_row, once, held, grouped, _IdBudget(max_ids, size))
-        dense = np.empty((size, self.dense_width), np.float32)
-        numbers = self.dense
+
+        # Statistics are many, and records rarely give them one by one. They are skipped if no record does.
+        skipped = 0
         if self._counting_enrichers:
-            names = {*columns.schema.names, *(() if shared is None else shared.schema.names)}
-            # Statistics are many, and records rarely give them one by one.
+            names = set(columns.schema.names)
+            if shared is not None:
+                names.update(shared.schema.names)
             if names.isdisjoint(self.counted_feature_names):
-                numbers = numbers[: len(numbers) - len(self.counted_feature_names)]
-                dense[:, self.dense_width - len(self.counted_feature_names) :] = np.nan
-        spans = self.layout.dense_slices
-        for members, inputs in grouped.numbers:
-            dense[:, [spans[name].start for name in members]] = inputs
-        for number, span in zip(numbers, spans.values(), strict=False):
-            if number.name in grouped.valid:
-                continue
-            shared_rows = held.get(number.name, once)
-            is_shared = shared_rows is not None and _reads_only_columns(shared_rows, number)
-            rows = shared_rows if shared_rows is not None and is_shared else per_row
-            if max_ids is not None:
-                number.check_request(rows)
-            dense[:, span if number.is_vector else span.start] = number.extract(rows)
-        for enricher in self._counting_enrichers:
-            enricher.read_logged_statistics(per_row, enricher.dense_input_slice(dense))
+                skipped = len(self.counted_feature_names)
+        dense = self._extract_dense(
+            per_row, once, held, grouped, skipped, is_limited=max_ids is not None
+        )
+
         rejections = per_row.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
         return Extracted(size, ids, dense, rejections)
+
+    def _reject_failed_computations(self, rows: InputRows, columns: pa.RecordBatch) -> None:
+        for computed in self.computed:
+            for kind, failed in computed.failure_masks(columns).items():
+                rows.reject(failed, SUBJECT, computed.error_column, f"raised {kind}")
+
+    def _extract_dense(
+        self,
+        per_row: InputRows,
+        once: InputRows | None,
+        held: Mapping[str, InputRows],
+        grouped: GroupResults,
+        skipped: int,
+        *,
+        is_limited: bool,
+    ) -> F32:
+        """Return the dense inputs. The last `skipped` features are NaN, unless a packed column has them.
+
+        is_limited: Whether the rows come from a request, whose size is limited.
+        """
+        dense = np.empty((per_row.size, self.dense_width), np.float32)
+        features = self.dense
+        if skipped:
+            features = features[: len(features) - skipped]
+            dense[:, self.dense_width - skipped :] = np.nan
+
+        spans = self.layout.dense_slices
+        for members, inputs in grouped.numbers:
+            dense[:, [spans[name].start for name in members]] = inputs
+
+        for feature, span in zip(features, spans.values(), strict=False):
+            if feature.name in grouped.valid:
+                continue
+            rows = held.get(feature.name, once)
+            if rows is None or not _reads_only_columns(rows, feature):
+                rows = per_row
+            if is_limited:
+                feature.check_request(rows)
+            dense[:, span if feature.is_vector else span.start] = feature.extract(rows)
+
+        for enricher in self._counting_enrichers:
+            enricher.read_logged_statistics(per_row, enricher.dense_input_slice(dense))
+        return dense
 
     def _extract_ids(
         self,
@@ -386,6 +436,7 @@ class FeatureSpec:
         for part in grouped.ids:
             budget.count_columns(part)
             parts.append(part if part.size == size else part.take(np.zeros(size, np.int64)))
+
         crossed = self._member_names
         done = {name: part[name] for part in parts for name in crossed.intersection(part.names)}
         for feature in self.in_dependency_order:
@@ -407,6 +458,7 @@ class FeatureSpec:
                         budget.count_ids(feature.name, once.column(name, name).nbytes // 8 * size)
                 done[feature.name] = column = feature.extract(per_row, done)
                 budget.count_ids(feature.name, len(column.fids))
+
         return PackedColumns.merge(
             [*parts, PackedColumns.pack(done, size)], self.layout.field_names
         )

@@ -99,10 +99,10 @@ class Statistic(DenseFeature):
         # The job's own missing-value markers do not apply to logged statistics.
         numbers = parse_numbers(column)
         with np.errstate(over="ignore"):
-            found = numbers.values.astype(np.float32)
-        bad = np.isinf(found)
+            values = numbers.values.astype(np.float32)
+        bad = np.isinf(values)
         if numbers.unreadable is not None:
             bad |= numbers.unreadable
         if bad.any():
             rows.reject(bad, self.name, self.name, "is no finite number")
-        return found
+        return values

@@ -51,13 +51,16 @@ _CONTEXTS = {
     "size": slate_kernels.SIZE,
 }
 # Reserved slots: the global row, ID pairs, and pairs of (last item acted on, item shown).
-ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
+ALL_SLOT = 65_533
+PAIR_SLOT = 65_534
+AFTER_SLOT = 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
 EVERY_ID = np.uint64(ALL_SLOT << 48 | 1)
 _TICK_US = 1_000_000 * TICK_S
 # A row matters for two time buckets of the longest window after its last event. A third allows for late
 # records.
 _WINDOWS_KEPT = 3
+_FLOATS_PER_CACHE_LINE = 16
 _NO_PARTS = np.empty(0, np.uint32)
 _NO_MEASURES = np.empty((0, 4), np.int64)
 _NOTHING_COUNTED = np.empty((0, 0), np.float32)
@@ -105,15 +108,24 @@ class StatisticsSection:
     )
 
 
-class _Seen(NamedTuple):
-    """A batch as arrays for the counter kernels. `happened` marks impressions and positive labels."""
+class _CounterInputs(NamedTuple):
+    """A batch of n examples, as arguments of the counter kernels."""
 
-    slates: I64
-    ticks: I64
-    orders: I64
-    happened: U8
-    parts: U32
-    items: I64
+    slates: I64  # where each slate begins, and the end
+    ticks: I64  # the event times
+    orders: I64  # sort keys that order the events of one tick
+    happened: U8  # [1 + labels, n]: marks impressions and positive labels
+    parts: U32  # the averaged numbers, from encode_count_and_sum()
+    items: I64  # the shown items, if a key depends on the user's last item
+
+
+class _CounterRead(NamedTuple):
+    """One value that the kernels read from the counters. Key 0 is the global row."""
+
+    key: int
+    measure: int
+    outcome: int
+    window: int
 
 
 @dataclass(frozen=True)
@@ -129,7 +141,9 @@ class Statistics(CountingEnricher):
     windows_s: tuple[int, ...]
     numbers: tuple[str, ...] = ()
 
-    table, expires, served_column_names = "@statistics", False, ()
+    table = "@statistics"
+    expires = False
+    served_column_names = ()
 
     @cached_property
     def rule(self) -> WindowedCounters:
@@ -149,9 +163,9 @@ class Statistics(CountingEnricher):
 
     def table_spec(self, slots: Mapping[str, int]) -> TableSpec:
         """Return the specification of the state table for the counters. `slots` maps features to slots."""
-        own = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
+        single_slots = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
-        ttls = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
+        ttls = dict.fromkeys({*single_slots, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
         return state_table_spec(self.table, self.width, self.rule, ttls)
 
     @cached_property
@@ -161,59 +175,75 @@ class Statistics(CountingEnricher):
 
     def read_averaged_columns(self, rows: InputRows) -> F64:
         """Read the averaged columns as float64[n, columns], NaN if missing. Rejects invalid rows."""
-        found = np.empty((rows.size, len(self.numbers)))
-        for at, name in enumerate(self.numbers):
+        values = np.empty((rows.size, len(self.numbers)))
+        for index, name in enumerate(self.numbers):
             numbers = rows.numeric_column(SUBJECT, name)
-            found[:, at] = numbers.values
+            values[:, index] = numbers.values
             if numbers.unreadable is not None:
                 rows.reject(numbers.unreadable, SUBJECT, name, "is not a number")
             beyond = np.abs(numbers.values) > LARGEST_NUMBER
             rows.reject(beyond, SUBJECT, name, f"is beyond {LARGEST_NUMBER:g}")
-        return found
+        return values
 
     def keys(self, examples: Examples) -> Keys:
         fids = np.empty((1 + len(self._unconditioned_keys), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for at, counter in enumerate(self._unconditioned_keys, 1):
-            out = fids[at]
+        for index, counter in enumerate(self._unconditioned_keys, 1):
+            out = fids[index]
             # In serving, a column may have a single ID for all candidates.
             out[:] = examples.columns[counter.of[0]].fids
             for name in counter.of[1:]:
                 other = np.empty_like(out)
                 other[:] = examples.columns[name].fids
                 cross_fids(out, other, np.uint64(PAIR_SLOT << 48), out)
+
         unique, places = examples.lookups.unique(fids.reshape(-1))
         return Keys(unique, places.reshape(fids.shape))
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
-        seen = None
+        events = None
         if self._last_action_key is not None:
-            seen = self._counter_inputs(examples)
-            keys, more = self._add_last_item_keys(examples, self._last_action_key, seen, keys, rows)
-            rows = np.concatenate([rows, pull({self.table: more})[self.table]])
+            events = self._counter_inputs(examples)
+            keys, new_keys = self._add_last_item_keys(
+                examples, self._last_action_key, events, keys, rows
+            )
+            rows = np.concatenate([rows, pull({self.table: new_keys})[self.table]])
+
         updates = _NOTHING_COUNTED if examples.ticks is None else np.zeros_like(rows)
-        inputs = self._compute_statistics(examples, seen, keys.places, as_uint32(rows), updates)
+        inputs = self._compute_statistics(examples, events, keys.places, as_uint32(rows), updates)
         if examples.needs_inputs and inputs is not examples.dense:
             # Values that a record or request provides take precedence.
-            own = self.dense_input_slice(examples.writable_dense())
-            unknown = np.isnan(own)
-            np.copyto(own, inputs, where=examples.is_scratch or bool(unknown.all()) or unknown)
+            provided = self.dense_input_slice(examples.writable_dense())
+            is_unknown = np.isnan(provided)
+            if examples.is_scratch or is_unknown.all():
+                np.copyto(provided, inputs)
+            else:
+                np.copyto(provided, inputs, where=is_unknown)
+
         if examples.ticks is None:
             return None
         newest = int(updates.view(np.uint32)[:, LAST].max())
         return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US)
 
     def _compute_statistics(
-        self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
+        self,
+        examples: Examples,
+        events: _CounterInputs | None,
+        places: I64,
+        words: U32,
+        updates: F32,
     ) -> F32:
         """Return an array whose last columns are the statistics. In training, also update the counts."""
         n = examples.batch.size
         measures = self._counter_read_array if examples.needs_inputs else _NO_MEASURES
-        # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
-        measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
+
+        # Rows have an odd number of cache lines. Otherwise, an example's values would compete for one cache set.
+        cache_lines = ((n + _FLOATS_PER_CACHE_LINE - 1) // _FLOATS_PER_CACHE_LINE) | 1
+        measured = np.empty((len(measures), _FLOATS_PER_CACHE_LINE * cache_lines), np.float32)
         ordered = np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
         settings = self.rule.layout, self.rule.window_ticks, measures, outcomes, measured
+
         is_small = examples.slates is None and examples.dense.size <= BRIEF
         in_place = examples.slates is None and examples.is_scratch
         out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
@@ -223,10 +253,11 @@ class Statistics(CountingEnricher):
                 places, tick, words, *settings, self._slate_comparison_array, ordered, out
             )
             return out
-        seen = seen or self._counter_inputs(examples)
-        counter_kernels.measure_and_count(places, *seen, words, as_uint32(updates), *settings)
+
+        events = events or self._counter_inputs(examples)
+        counter_kernels.measure_and_count(places, *events, words, as_uint32(updates), *settings)
         if len(measures):
-            slates = seen.slates if self.has_slate_statistics else np.array([0, n])
+            slates = events.slates if self.has_slate_statistics else np.array([0, n])
             slate_kernels.slates_to_inputs(
                 measured, slates, self._slate_comparison_array, ordered, out
             )
@@ -240,10 +271,11 @@ class Statistics(CountingEnricher):
     def _last_action_key(self) -> CounterKey | None:
         return next((counter for counter in self.counted if counter.after), None)
 
-    def _counter_inputs(self, examples: Examples) -> _Seen:
+    def _counter_inputs(self, examples: Examples) -> _CounterInputs:
         batch = examples.batch
         n = examples.batch.size
         after = self._last_action_key
+
         slates = np.array([0, n]) if examples.slates is None else examples.slates
         happened = np.zeros((1 + len(self.labels), n), np.uint8)
         orders, items = np.zeros((2, n), np.int64)
@@ -251,7 +283,8 @@ class Statistics(CountingEnricher):
             items[:] = (examples.columns[after.of[1]].fids & _IDENTITY).view(np.int64)
         if examples.ticks is None:
             ticks = np.full(n, _time_to_tick(examples.now_us))
-            return _Seen(slates, ticks, orders, happened, parts=_NO_PARTS, items=items)
+            return _CounterInputs(slates, ticks, orders, happened, parts=_NO_PARTS, items=items)
+
         happened[0] = 1 if examples.views is None else examples.views
         if batch.labels is not None:
             happened[1:] = (batch.labels.reshape(n, -1) > 0).T
@@ -259,46 +292,60 @@ class Statistics(CountingEnricher):
             happened[:, examples.outside] = 0
         if after is not None:
             orders = event_sort_keys(batch.event_ts_us, batch.ranks)
-        parts = (
-            _NO_PARTS
-            if examples.numbers is None
-            else encode_count_and_sum(examples.numbers).reshape(-1)
-        )
-        return _Seen(slates, examples.ticks, orders, happened, parts, items)
+
+        parts = _NO_PARTS
+        if examples.numbers is not None:
+            parts = encode_count_and_sum(examples.numbers).reshape(-1)
+        return _CounterInputs(slates, examples.ticks, orders, happened, parts, items)
 
     def _add_last_item_keys(
-        self, examples: Examples, after: CounterKey, seen: _Seen, keys: Keys, rows: F32
+        self, examples: Examples, after: CounterKey, events: _CounterInputs, keys: Keys, rows: F32
     ) -> tuple[Keys, U64]:
         """Add keys for (user's last acted-on item, shown item) pairs. Return all keys and the new keys."""
-        (user, item), n = after.of, examples.batch.size
-        last = np.empty(n, np.int64)
-        (shown, pairs) = np.empty((2, n), np.uint64)
-        shown[:] = examples.columns[item].fids
-        users = keys.places[1 + self._unconditioned_keys.index(CounterKey((user,)))]
-        events = seen.slates, seen.ticks, seen.orders, seen.happened[1], seen.items
-        counters = as_uint32(rows), self.rule.layout, self.rule.window_ticks[-1]
-        marks, times, orders, lasts = np.empty((4, len(rows)), np.int64)
+        user, item = after.of
+        n = examples.batch.size
+
+        user_places = keys.places[1 + self._unconditioned_keys.index(CounterKey((user,)))]
+        acted = events.happened[1]
+        scratch = np.empty((4, len(rows)), np.int64)
+        last_items = np.empty(n, np.int64)
         counter_kernels.last_acted_items(
-            users, *events, *counters, marks, times, orders, lasts, last
+            user_places,
+            events.slates,
+            events.ticks,
+            events.orders,
+            acted,
+            events.items,
+            as_uint32(rows),
+            self.rule.layout,
+            self.rule.window_ticks[-1],
+            scratch[0],
+            scratch[1],
+            scratch[2],
+            scratch[3],
+            last_items,
         )
-        cross_fids(last.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
-        more, own = examples.lookups.unique(pairs)
-        own += len(rows)
-        own[last == 0] = -1
-        return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
+
+        shown, pairs = np.empty((2, n), np.uint64)
+        shown[:] = examples.columns[item].fids
+        cross_fids(last_items.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
+
+        # The new rows follow `rows`. An example whose user has not acted yet has none.
+        new_keys, places = examples.lookups.unique(pairs)
+        places += len(rows)
+        places[last_items == 0] = -1
+        all_keys = Keys(np.append(keys.fids, new_keys), np.concatenate([keys.places, places[None]]))
+        return all_keys, new_keys
 
     def dense_input_slice(self, dense: F32) -> F32:
         """Return a view (float32[n, k]) of the statistics, the last columns of `dense`."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
-    def _distinct_counter_reads(self) -> list[tuple[int, int, int, int]]:
-        """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
+    def _distinct_counter_reads(self) -> list[_CounterRead]:
         # The kernel is fastest if the counts and rates of one window are adjacent.
-        measures = set(map(self._counter_read_spec, self.inputs))
-        return sorted(
-            measures, key=lambda measure: (measure[0], measure[3], measure[1], measure[2])
-        )
+        reads = set(map(self._counter_read_spec, self.inputs))
+        return sorted(reads, key=lambda read: (read.key, read.window, read.measure, read.outcome))
 
     @cached_property
     def _counter_read_array(self) -> I64:
@@ -306,25 +353,27 @@ class Statistics(CountingEnricher):
 
     @cached_property
     def _slate_comparison_array(self) -> I64:
-        number = {measure: at for at, measure in enumerate(self._distinct_counter_reads)}
+        index_of = {read: index for index, read in enumerate(self._distinct_counter_reads)}
         pairs = [
-            (number[self._counter_read_spec(statistic)], _CONTEXTS[statistic.context])
+            (index_of[self._counter_read_spec(statistic)], _CONTEXTS[statistic.context])
             for statistic in self.inputs
         ]
         return np.array(pairs, np.int64).reshape(-1, 2)
 
-    def _counter_read_spec(self, statistic: Statistic) -> tuple[int, int, int, int]:
+    def _counter_read_spec(self, statistic: Statistic) -> _CounterRead:
         ordered = [*self._unconditioned_keys, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
         if statistic.measure == "mean":
             outcome = len(outcomes) + self.numbers.index(statistic.outcome)
         else:
             outcome = outcomes.index(statistic.outcome or VIEW)
-        return (
-            1 + ordered.index(statistic.of) if statistic.of.of else 0,
-            _MEASURES[statistic.measure],
-            outcome,
-            self.windows_s.index(statistic.window_s) if statistic.window_s else 0,
+
+        is_global = not statistic.of.of
+        return _CounterRead(
+            key=0 if is_global else 1 + ordered.index(statistic.of),
+            measure=_MEASURES[statistic.measure],
+            outcome=outcome,
+            window=self.windows_s.index(statistic.window_s) if statistic.window_s else 0,
         )
 
 

@@ -78,9 +78,9 @@ class _VectorFeature(DenseFeature):
         return (self.column,)
 
     def extract(self, rows: InputRows) -> F32:
-        found = self.read_vectors(rows)
+        vectors = self.read_vectors(rows)
         # The StoredVectors enricher fills in missing attributes.
-        return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
+        return np.nan_to_num(vectors, copy=False) if self.attribute_of is None else vectors
 
     def read_vectors(self, rows: InputRows) -> F32:
         """Return the vectors as a new float32[n, size] array, with NaN for rows that have none."""
@@ -108,67 +108,84 @@ class Vector(_VectorFeature):
         """Read lists, Spark vectors and strings such as "[0.1, 0.2]". Reject wrong sizes and invalid values."""
         lists = _parse_vectors(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
-        whole = lengths == self.size
+        has_size = lengths == self.size
         problem = f"is no list of {self.size} numbers"
-        rows.reject(~whole & (lengths > 0), self.name, self.column, problem)
+        rows.reject(~has_size & (lengths > 0), self.name, self.column, problem)
+
         values = (
-            parse_numbers(lists.values).values[np.repeat(whole, lengths)].reshape(-1, self.size)
+            parse_numbers(lists.values).values[np.repeat(has_size, lengths)].reshape(-1, self.size)
         )
-        usable = whole.copy()
-        usable[whole] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
+        usable = has_size.copy()
+        usable[has_size] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
         problem = f"has a value that is no number, or beyond {LARGEST_INPUT:g}"
-        rows.reject(whole & ~usable, self.name, self.column, problem)
-        values = values[usable[whole]]
+        rows.reject(has_size & ~usable, self.name, self.column, problem)
+
+        values = values[usable[has_size]]
         if self.unit_length:
             length = np.linalg.norm(values, axis=1, keepdims=True)
             values /= np.where(length > 0, length, 1.0)
-        found = np.full((rows.size, self.size), np.nan, np.float32)
-        found[usable] = values
-        return found
+        vectors = np.full((rows.size, self.size), np.nan, np.float32)
+        vectors[usable] = values
+        return vectors
 
 
 def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListColumn:
     """Convert a column in any supported vector format to a list of values per row."""
-    given: Any = to_simplest_type(column)
-    if pt.is_struct(given.type) and {field.name for field in given.type} == _SPARK_VECTOR:
-        given = pa.array(
-            [_spark_vector_to_list(value, size) for value in given.to_pylist()],
+    raw: Any = to_simplest_type(column)
+    if pt.is_struct(raw.type) and {field.name for field in raw.type} == _SPARK_VECTOR:
+        raw = pa.array(
+            [_spark_vector_to_list(value, size) for value in raw.to_pylist()],
             pa.list_(pa.float64()),
         )
-    if is_list(given.type) and is_list(given.type.value_type):
-        # An encoder returns a batch of one vector. A larger batch becomes [null], which is rejected.
-        batches = as_lists(given)
-        counts = np.diff(batches.offsets)
-        first = batches.offsets[:-1]
-        vectors = as_lists(take_rows(batches.values, np.where(counts == 1, first, -1)))
-        lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
-        places = np.full(lengths.sum(), -1)
-        places[np.repeat(counts == 1, lengths)] = np.arange(len(vectors.values))
-        return ListColumn(np.append(0, lengths.cumsum()), take_rows(vectors.values, places))
-    if is_list(given.type) and pt.is_string(given.type.value_type):
-        given = pc.binary_join(given, " ") if not given.values.null_count else given
-    if pt.is_string(given.type):
-        if pc.any(pc.match_substring(given, "(")).as_py():
-            given = pc.replace_substring_regex(given, _SCALAR_REPR, r"\1")
-            given = pc.replace_substring_regex(given, _REPR, "")
-        bare = trim_and_nullify_blanks(pc.utf8_trim(given, "[]{}() \t\r\n"))
-        absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
-        cleaned: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
-        given = pc.split_pattern_regex(cleaned, r"\s*[,;|]\s*|\s+")
-    return as_lists(given)
+    if is_list(raw.type) and is_list(raw.type.value_type):
+        return _unwrap_batches(raw)
+
+    is_list_of_strings = is_list(raw.type) and pt.is_string(raw.type.value_type)
+    if is_list_of_strings and not raw.values.null_count:
+        raw = pc.binary_join(raw, " ")
+    if pt.is_string(raw.type):
+        raw = _split_printed_vectors(raw, missing)
+    return as_lists(raw)
+
+
+def _unwrap_batches(column: Column) -> ListColumn:
+    """Unwrap the batches of one vector that encoders return. A larger batch becomes [null], which is rejected."""
+    batches = as_lists(column)
+    counts = np.diff(batches.offsets)
+    vectors = as_lists(take_rows(batches.values, np.where(counts == 1, batches.offsets[:-1], -1)))
+
+    lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
+    places = np.full(lengths.sum(), -1)
+    places[np.repeat(counts == 1, lengths)] = np.arange(len(vectors.values))
+    return ListColumn(np.append(0, lengths.cumsum()), take_rows(vectors.values, places))
+
+
+def _split_printed_vectors(texts: Any, missing: tuple[str, ...]) -> Any:
+    """Split a column of strings such as "array([0.1, 0.2])" into lists of the numbers' strings."""
+    if pc.any(pc.match_substring(texts, "(")).as_py():
+        texts = pc.replace_substring_regex(texts, _SCALAR_REPR, r"\1")
+        texts = pc.replace_substring_regex(texts, _REPR, "")
+
+    bare = trim_and_nullify_blanks(pc.utf8_trim(texts, "[]{}() \t\r\n"))
+    absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
+    cleaned: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
+    return pc.split_pattern_regex(cleaned, r"\s*[,;|]\s*|\s+")
 
 
 def _spark_vector_to_list(vector: Mapping[str, Any] | None, size: int) -> Any:
     """Return a Spark ML vector as a dense list, or [NaN] if a sparse vector has an invalid size or indices."""
-    if vector is None or vector["indices"] is None:
-        return vector and vector["values"]
+    if vector is None:
+        return None
+    if vector["indices"] is None:  # a dense vector
+        return vector["values"]
+
     indices = vector["indices"]
     values = vector["values"] or []
-    known = dict(zip(indices, values, strict=False))
-    fits = vector["size"] == size and len(known) == len(indices) == len(values)
-    if not fits or not all(at in range(size) for at in known):
+    by_index = dict(zip(indices, values, strict=False))
+    fits = vector["size"] == size and len(by_index) == len(indices) == len(values)
+    if not fits or not all(index in range(size) for index in by_index):
         return [np.nan]
-    return [known.get(at, 0.0) for at in range(size)]
+    return [by_index.get(index, 0.0) for index in range(size)]
 
 
 @section
@@ -230,7 +247,8 @@ class EncodedText(_VectorFeature):
     def identity_settings(self) -> dict[str, Any]:
         """Return the settings for the fingerprint, with the encoder's configuration as a checksum."""
         kept = ["name", "column", "encoder", "size", "attribute_of"]
-        kept += [] if self.is_legacy else ["checksum"]
+        if not self.is_legacy:
+            kept.append("checksum")
         return {
             name: value
             for name, value in DenseFeature.identity_settings(self).items()
@@ -254,34 +272,42 @@ class EncodedText(_VectorFeature):
         """
         if stored is None:
             files = locate_encoder_files(self.encoder_spec())
-            found = replace(self, commit=files.revision, checksum=files.checksum)
-            found.load()  # a store must not record an encoder that does not work
-            return found
+            pinned = replace(self, commit=files.revision, checksum=files.checksum)
+            pinned.load()  # a store must not record an encoder that does not work
+            return pinned
+
         is_legacy = stored.get("pooling") != "declared"
         commit = stored.get("commit")
         checksum = stored.get("checksum")
         # The store comparison reports a different encoder. A plan that was never pinned has no checksum.
         if stored.get("encoder") != self.encoder or not (is_legacy or checksum):
             return self
-        found = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
-        if not checksum and (self.prompt, self.max_tokens, self.unit_length) != (None, None, True):
-            raise found.mismatch_error()
+
+        pinned = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
+        has_default_settings = self.prompt is None and self.max_tokens is None and self.unit_length
+        if not checksum and not has_default_settings:
+            raise pinned.mismatch_error()
+
         if self.revision in (None, commit):
             try:
-                files = locate_encoder_files(found.encoder_spec(), download=False)
+                files = locate_encoder_files(pinned.encoder_spec(), download=False)
             except ModelError:
-                return found  # not every process encodes texts, and those that do check the files
+                return pinned  # not every process encodes texts, and those that do check the files
         else:
-            files = locate_encoder_files(replace(found.encoder_spec(), revision=self.revision))
+            files = locate_encoder_files(replace(pinned.encoder_spec(), revision=self.revision))
         if checksum not in (None, files.checksum):
-            raise found.mismatch_error()
+            raise pinned.mismatch_error()
+
         if is_legacy and self.encoder != DEFAULT_ENCODER:
             logger.warning(
                 "feature %s still uses mean pooling over the first %d tokens, because its store was "
                 "trained that way. To use the pooling that %s declares, start once with --reset %s",
-                *(self.name, FALLBACK_TOKENS, self.encoder, self.name),
+                self.name,
+                FALLBACK_TOKENS,
+                self.encoder,
+                self.name,
             )
-        return replace(found, commit=commit or files.revision, checksum=files.checksum)
+        return replace(pinned, commit=commit or files.revision, checksum=files.checksum)
 
     def mismatch_error(self) -> FeatureError:
         """Return the error for an encoder that differs from the one the model was trained with."""
@@ -317,11 +343,11 @@ class EncodedText(_VectorFeature):
         """Encode the texts. Raises ModelError if the encoder is unavailable or has the wrong output size."""
         distinct, codes = self._distinct_texts(rows)
         # The last row stays NaN, for examples without a text.
-        found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
-        for at, text in enumerate(distinct):
+        vectors = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
+        for index, text in enumerate(distinct):
             if text not in rows.missing.texts:
-                found[at] = self.load().encode(text)
-        return found[codes]
+                vectors[index] = self.load().encode(text)
+        return vectors[codes]
 
     def _distinct_texts(self, rows: InputRows) -> tuple[list[Any], I64]:
         """Return the distinct texts, and each row's index among them or -1."""
@@ -335,12 +361,13 @@ class EncodedText(_VectorFeature):
         """Return the cached text encoder. Raises if it cannot load or has the wrong output size."""
         from trilith.model.encoder.text_encoder import load_text_encoder
 
-        found = load_text_encoder(self.encoder_spec())
-        if found.size != self.size:
+        encoder = load_text_encoder(self.encoder_spec())
+        if encoder.size != self.size:
             raise FeatureError(
-                self.name, f"{self.encoder} outputs {found.size} dimensions; set size: {found.size}"
+                self.name,
+                f"{self.encoder} outputs {encoder.size} dimensions; set size: {encoder.size}",
             )
-        return found
+        return encoder
 
 
 @dataclass(frozen=True)
@@ -354,16 +381,19 @@ class StoredVectors(AttributeEnricher):
     begins: tuple[int, ...]
     expires: bool = False
 
-    table, rule = "@vectors", KeepLatest()
+    table = "@vectors"
+    rule = KeepLatest()
     crosses = ()
 
     @classmethod
     def from_spec(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        found = tuple(
+        features = tuple(
             feature for feature in spec.dense if feature.is_vector and feature.attribute_of
         )
         return cls(
-            found, tuple(spec.layout.dense_slices[feature.name].start for feature in found), expires
+            features,
+            tuple(spec.layout.dense_slices[feature.name].start for feature in features),
+            expires,
         )
 
     @property
@@ -373,16 +403,18 @@ class StoredVectors(AttributeEnricher):
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
         updates = np.zeros_like(rows)
-        for feature, vectors, own in zip(
-            self.features, self._vector_views(examples.writable_dense()), keys.places, strict=True
-        ):
+        views = self._vector_views(examples.writable_dense())
+        for feature, vectors, places in zip(self.features, views, keys.places, strict=True):
             vectors[examples.batch.cleared_mask(feature.name)] = 0
             lacks = np.isnan(vectors[:, 0])
             values = slice(1, 1 + vectors.shape[1])
-            source, new, written = locate_latest_values(examples, own, ~lacks, rows, updates)
+            source, new, written = locate_latest_values(examples, places, ~lacks, rows, updates)
+
+            from_row = lacks & (source == 0)
+            from_example = lacks & (source > 0)
             vectors[lacks & (source < 0)] = 0
-            vectors[lacks & (source == 0)] = rows[own[lacks & (source == 0)], values]
-            vectors[lacks & (source > 0)] = vectors[source[lacks & (source > 0)] - 1]
+            vectors[from_row] = rows[places[from_row], values]
+            vectors[from_example] = vectors[source[from_example] - 1]
             updates[new, values] = vectors[written]
         return Enriched(keys.fids, rows, updates)
 
@@ -401,9 +433,8 @@ class StoredVectors(AttributeEnricher):
         for feature, vectors in zip(self.features, self._vector_views(dense), strict=True):
             name = served_column_name(feature)
             if rows.has_typed_column(name):
-                served = Vector(feature.name, name, feature.size, unit_length=False).read_vectors(
-                    rows
-                )
+                reader = Vector(feature.name, name, feature.size, unit_length=False)
+                served = reader.read_vectors(rows)
                 np.copyto(vectors, served, where=~np.isnan(served))
             vectors[np.isnan(vectors[:, 0])] = 0
         return replace(batch, dense=dense)
