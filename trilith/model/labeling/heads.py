@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from trilith.model.labeling.labels import LabelSpec
     from trilith.model.model import Model
 
+# The label statistics are running means over about this many labels.
 _HORIZON = 1e6
 # The number of label statistics kept per head: the most that any loss needs.
-_KNOWN = 3
+_STATS_WIDTH = 3
 
 
 class Head(NamedTuple):
@@ -57,7 +58,7 @@ class HeadsLoss(Loss):
         self.of_numbers = first.of_numbers
         # The name encodes the heads, so a checkpoint only resumes with the same heads.
         self.variable = "labels." + ",".join(
-            ":".join([head.name, head.loss.name, *(heads[at].name for at in head.conditions)])
+            ":".join([head.name, head.loss.name, *(heads[index].name for index in head.conditions)])
             for head in heads
         )
 
@@ -79,17 +80,20 @@ class HeadsLoss(Loss):
 
     def to_onnx(self, logits: Value) -> Value:
         return concat_tensors(
-            [h.loss.to_onnx(logits.columns(at, at + 1)) for at, h in enumerate(self._heads)]
+            [
+                h.loss.to_onnx(logits.columns(index, index + 1))
+                for index, h in enumerate(self._heads)
+            ]
         )
 
     def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:
-        found = np.zeros_like(logits)
-        for at, head in enumerate(self._heads):
-            given = ~np.isnan(labels[:, at])
-            found[given, at] = np.float32(head.weight) * head.loss.logit_gradients(
-                logits[given, at], predictions[given, at], labels[given, at]
+        gradients = np.zeros_like(logits)
+        for index, head in enumerate(self._heads):
+            has_label = ~np.isnan(labels[:, index])
+            gradients[has_label, index] = np.float32(head.weight) * head.loss.logit_gradients(
+                logits[has_label, index], predictions[has_label, index], labels[has_label, index]
             )
-        return found
+        return gradients
 
     def label_weights(self, predictions: F32, labels: F32) -> F32:
         columns = zip(self._heads, predictions.T, labels.T, strict=True)
@@ -98,34 +102,39 @@ class HeadsLoss(Loss):
 
     def label_stats_shape(self) -> DenseShape:
         """Return the shape of the label statistics, which have one row per head."""
-        optimizer = RunningMean(group=_KNOWN, horizon=_HORIZON)
-        return DenseShape((len(self._heads), _KNOWN), optimizer=optimizer)
+        optimizer = RunningMean(group=_STATS_WIDTH, horizon=_HORIZON)
+        return DenseShape((len(self._heads), _STATS_WIDTH), optimizer=optimizer)
 
     def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         """Return the batch's label statistics by head. A head with no labels in the batch gets zeros."""
-        found = np.zeros((len(self._heads), _KNOWN), np.float32)
-        for at, head in enumerate(self._heads):
-            given = ~np.isnan(labels[:, at])
-            if given.any():
-                own = None if weights is None else weights[given]
-                seen = head.loss.label_stats(labels[given, at], own, logits[given, at], known[at])
-                found[at, : len(seen)] = seen
-        return found
+        stats = np.zeros((len(self._heads), _STATS_WIDTH), np.float32)
+        for index, head in enumerate(self._heads):
+            has_label = ~np.isnan(labels[:, index])
+            if has_label.any():
+                head_weights = None if weights is None else weights[has_label]
+                head_stats = head.loss.label_stats(
+                    labels[has_label, index], head_weights, logits[has_label, index], known[index]
+                )
+                stats[index, : len(head_stats)] = head_stats
+        return stats
 
     def logits(self, scores: F32, known: F32) -> F32:
-        for at, head in enumerate(self._heads):
-            own = known[at]
+        for index, head in enumerate(self._heads):
+            head_stats = known[index]
             if not head.loss.of_numbers:
                 # Use a prior of one label with the value 0.5.
-                count, mean = own[:2].tolist()
-                own = np.array([count, (count * mean + 0.5) / (count + 1)], np.float32)
-            scores[:, at] = head.loss.logits(scores[:, at].copy(), own)
+                count, mean = head_stats[:2].tolist()
+                head_stats = np.array([count, (count * mean + 0.5) / (count + 1)], np.float32)
+            scores[:, index] = head.loss.logits(scores[:, index].copy(), head_stats)
         return scores
 
     def score_gradients(self, errors: F32, known: F32) -> F32:
         per_head = zip(self._heads, errors.T, known, strict=True)
         return _stack_columns(
-            [head.loss.score_gradients(own, seen) for head, own, seen in per_head]
+            [
+                head.loss.score_gradients(head_errors, head_stats)
+                for head, head_errors, head_stats in per_head
+            ]
         )
 
 
@@ -179,22 +188,23 @@ class HeadLabels(Target):
         Rejects a row if a label that counts is invalid, or if all are missing. Raises FeatureError if a column
         is missing.
         """
-        found = np.empty((rows.size, len(self._labels)), np.float32)
+        labels = np.empty((rows.size, len(self._labels)), np.float32)
         # A condition has a shorter chain than the labels that depend on it, so it is read before them.
-        for at, conditions in sorted(enumerate(self._conditions), key=lambda pair: len(pair[1])):
+        for index, conditions in sorted(enumerate(self._conditions), key=lambda pair: len(pair[1])):
             view = rows.isolated_view()
-            found[:, at] = self._labels[at].extract(view)
+            labels[:, index] = self._labels[index].extract(view)
             if conditions:
-                is_unmet = found[:, conditions[0]] != 1
-                drop_unmet_labels(rows, self.loss.heads[at], found[:, at], is_unmet)
+                is_unmet = labels[:, conditions[0]] != 1
+                drop_unmet_labels(rows, self.loss.heads[index], labels[:, index], is_unmet)
             for row, rejection in view.rejections.items():
-                if rejection.is_missing or np.isnan(found[row, at]):
-                    found[row, at] = np.nan
+                if rejection.is_missing or np.isnan(labels[row, index]):
+                    labels[row, index] = np.nan
                 else:
                     rows.rejections.setdefault(row, rejection)
-        without: Bool = np.isnan(found).sum(axis=1) == len(self._labels)
-        rows.reject(without, "label", self._labels[0].column, "is missing, as are all others")
-        return found
+
+        has_no_label: Bool = np.isnan(labels).sum(axis=1) == len(self._labels)
+        rows.reject(has_no_label, "label", self._labels[0].column, "is missing, as are all others")
+        return labels
 
 
 def drop_unmet_labels(rows: InputRows, name: str, labels: F32, is_unmet: Bool) -> None:

@@ -38,8 +38,13 @@ _COMPARE: Mapping[str, Callable[[Any, Any], Any]] = MappingProxyType(
 )
 _FEATURE = "label"
 # The ways to write a binary label, as NEGATIVE/POSITIVE. False and true are the numbers 0 and 1.
-USUAL_ENCODING, FROM_ONE, _WORDS = "0/1", "1/2", ("no/yes", "n/y", "f/t")
-STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})  # with the other's negative
+USUAL_ENCODING = "0/1"
+FROM_ONE = "1/2"
+_WORDS = ("no/yes", "n/y", "f/t")
+# The standard encodings, each with the negative value of the other one.
+STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})
+# Ratings and counts also have 1 and 2, so any other encoding must fit this share of the values.
+_LEAST_FITTING = 0.98
 _NOT_BINARY = "is not 0 and 1, -1 and 1, or true and false"
 _AS_NUMBER = "set positive_if to the positive values, or loss to squared to predict the number"
 _HOW = (
@@ -102,12 +107,15 @@ class LabelSpec(Target):
         rule = _parse_rule(self.positive_if)
         if not rule.is_numeric:
             return self._labels_by_membership(rows, rule)
+
         numbers = rows.numeric_column(_FEATURE, self.column)
         bad = ~np.isfinite(numbers.values)
         if bad.any():
             rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(bad, _FEATURE, self.column, "is not a finite number")
-        values, thresholds = map(rows.missing.round, (numbers.values, [*map(float, rule.values)]))
+
+        values = rows.missing.round(numbers.values)
+        thresholds = rows.missing.round([float(value) for value in rule.values])
         positive: Bool
         if rule.sign in _COMPARE:
             positive = _COMPARE[rule.sign](values, thresholds[0])
@@ -121,12 +129,14 @@ class LabelSpec(Target):
         slot = np.uint64(0)
         if pt.is_string(column.type):
             column = trim_and_nullify_blanks(column)
-        found = column_fids(slot, column, rows.missing)
+
+        ids = column_fids(slot, column, rows.missing)
         wanted = column_fids(slot, pa.array(rule.values, pa.string()), rows.missing)
-        positive = np.isin(found, wanted, invert=rule.sign == "not in")
+        positive = np.isin(ids, wanted, invert=rule.sign == "not in")
+
         missing = np.uint64(MISSING_IDENTITY)
         if missing not in wanted:
-            absent = found == missing
+            absent = ids == missing
             rows.reject(absent, _FEATURE, self.column, MISSING)
             positive &= ~absent
         return positive.astype(np.float32)
@@ -138,6 +148,7 @@ class LabelSpec(Target):
         good = np.abs(values) <= largest
         if self.loss.is_of_amounts:
             good &= values >= 0
+
         if not good.all():
             rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
@@ -152,38 +163,49 @@ class LabelSpec(Target):
         column = self.column
         encoding = rows.encodings.get(self.column, USUAL_ENCODING)
         negative, positive = _class_masks(rows, column, encoding)
-        if (bad := ~(negative | positive)).any():
+        bad = ~(negative | positive)
+        if bad.any():
             numbers = rows.numeric_column(_FEATURE, column)
             rows.reject(numbers.missing_mask, _FEATURE, column, MISSING)
-            other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD))
+
+            in_other_encoding = bad & (
+                np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD)
+            )
             if column in rows.encodings:
-                found = STANDARD.get(encoding, "another value")
-                problem = f"has {found}, but its first records use {encoding}; {_AS_NUMBER}"
-                rows.reject(other, _FEATURE, column, problem)
-            elif other.any():
+                stray = STANDARD.get(encoding, "another value")
+                problem = f"has {stray}, but its first records use {encoding}; {_AS_NUMBER}"
+                rows.reject(in_other_encoding, _FEATURE, column, problem)
+            elif in_other_encoding.any():
                 rows.notes.add(f"label {column!r} has -1, which is read like 0; {_AS_NUMBER}")
-            rows.reject(bad & ~other, _FEATURE, column, _NOT_BINARY)
+            rows.reject(bad & ~in_other_encoding, _FEATURE, column, _NOT_BINARY)
         return positive.astype(np.float32)
 
 
 def infer_label_encoding(rows: InputRows, column: str) -> dict[str, str]:
     """Map a column to the binary encoding that fits most of its values. Return {} if they do not show one."""
     numbers = rows.numeric_column(_FEATURE, column)
-    names = (*STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
+    names = [*STANDARD, FROM_ONE]
+    if numbers.unreadable is not None:
+        names += _WORDS
+
     counts = {name: np.sum(_class_masks(rows, column, name), axis=1) for name in names}
     best = max(counts, key=lambda name: counts[name].sum())
-    # Ratings and counts also have 1 and 2, so the other encodings allow only a few stray values.
-    fits = best in STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing_mask)
-    return {column: best} if fits and (best in _WORDS or counts[best][0]) else {}
+    negatives, positives = counts[best]
+
+    present = np.count_nonzero(~numbers.missing_mask)
+    fits = best in STANDARD or negatives + positives >= _LEAST_FITTING * present
+    # All numeric encodings include 1, so only a negative value tells them apart.
+    is_identified = best in _WORDS or negatives > 0
+    return {column: best} if fits and is_identified else {}
 
 
 def binary_labels(column: Column, positive_if: str | None = None) -> tuple[F64, str | None]:
     """Return a whole column as 0 and 1, with NaN for invalid values, and the column's encoding."""
     rows = InputRows(pa.record_batch({_FEATURE: column}), np.empty(0, np.int64))
     rows.encodings = {} if positive_if else infer_label_encoding(rows, _FEATURE)
-    found = LabelSpec(_FEATURE, positive_if).extract(rows).astype(np.float64)
-    found[list(rows.rejections)] = np.nan
-    return found, rows.encodings.get(_FEATURE)
+    labels = LabelSpec(_FEATURE, positive_if).extract(rows).astype(np.float64)
+    labels[list(rows.rejections)] = np.nan
+    return labels, rows.encodings.get(_FEATURE)
 
 
 def _class_masks(rows: InputRows, column: str, encoding: str) -> list[Bool]:
@@ -208,9 +230,11 @@ def _parse_rule(text: str) -> _Rule:
     inside = _LIST.fullmatch(rest)
     if sign in ("in", "not in") and inside is None:
         raise _invalid_rule_error(text)
+
     values = _parse_values(inside[1] if inside is not None else rest)
     if not values or (len(values) > 1 and inside is None):
         raise _invalid_rule_error(text)
+
     if sign in _COMPARE:
         if len(values) > 1 or not re.fullmatch(_NUMBER, values[0]):
             raise _invalid_rule_error(text)
@@ -221,16 +245,16 @@ def _parse_rule(text: str) -> _Rule:
 def _parse_values(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of values. Return an empty tuple if it is malformed."""
     values: list[str] = []
-    at = 0
-    while at < len(text):
-        match = _VALUE.match(text, at)
-        if match is None or match.end() == at:
+    position = 0
+    while position < len(text):
+        match = _VALUE.match(text, position)
+        if match is None or match.end() == position:
             return ()
         quoted = match[1] if match[1] is not None else match[2]
         if quoted is None and not match[3]:
             return ()
         values.append(match[3] if quoted is None else quoted)
-        at = match.end()
+        position = match.end()
     return tuple(values)
 
 

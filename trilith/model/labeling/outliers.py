@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 # The variable has a row for the current period of labels and one for the previous period. A row holds the number
 # of labels, the number of outliers that were skipped so far, and the sorted extremes.
 SEEN, _LIMITED, _KEPT = range(3)
-_PERIOD, _PER_SIDE = 500_000, 64
+_PERIOD = 500_000
+_PER_SIDE = 64
 # Each end of the range leaves out one in this many of the kept labels: at least one, and at most six.
 _LEFT_OUT = 16
 # An outlier lies more than this many widths of the range outside of it.
@@ -54,7 +55,8 @@ class LabelExtremes(SampleMerger):
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
         current = weights[0]
         if current[SEEN] >= _PERIOD:
-            weights[1], current[SEEN] = current, 0
+            weights[1] = current
+            current[SEEN] = 0
         extremes = _select_extremes(_stored_extremes(current), samples[0, _KEPT:])
         current[:_KEPT] += samples[0, :_KEPT]
         current[_KEPT : _KEPT + len(extremes)] = extremes
@@ -72,8 +74,10 @@ def extremes_variable_name(label: str = "") -> str:
 
 def is_inlier_label(label: float, extremes: F32) -> bool:
     """Return whether a label needs no limit, and changes nothing in its variable except the count SEEN."""
-    low, high = (extremes.item(0, _KEPT + _PER_SIDE + side) for side in (-1, 0))
-    return 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD and low <= label <= high
+    is_full = 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD
+    highest_low = extremes.item(0, _KEPT + _PER_SIDE - 1)
+    lowest_high = extremes.item(0, _KEPT + _PER_SIDE)
+    return is_full and highest_low <= label <= lowest_high
 
 
 def prediction_range(extremes: F32, loss: Loss) -> tuple[float, float] | None:
@@ -84,11 +88,16 @@ def prediction_range(extremes: F32, loss: Loss) -> tuple[float, float] | None:
     rows = [_stored_extremes(row) for row in extremes if row[SEEN]]
     if sum(map(len, rows)) < _YOUNG:
         return None
+
     low = min(row.item(0) for row in rows)
     high = max(row.item(-1) for row in rows)
-    if not (margin := _WIDTHS * (high - low)):
+    margin = _WIDTHS * (high - low)
+    if not margin:
         return None
-    return low * high / (high + margin) if loss.is_of_amounts else low - margin, high + margin
+
+    upper = high + margin
+    lower = low * high / upper if loss.is_of_amounts else low - margin
+    return lower, upper
 
 
 def neutralize_outliers(
@@ -103,56 +112,78 @@ def neutralize_outliers(
         stored = dense.get(extremes_variable_name(label))
         if stored is None or batch.labels is None or not batch.size:
             continue
+
+        # The label's name is empty unless the model has several. `values` is a view of `labels`.
         labels = batch.labels.copy()
-        own = labels[:, loss.heads.index(label)] if label else labels
-        is_used = ~np.isnan(own) if batch.weights is None else ~np.isnan(own) & (batch.weights > 0)
+        values = labels[:, loss.heads.index(label)] if label else labels
+        is_used = ~np.isnan(values)
+        if batch.weights is not None:
+            is_used &= batch.weights > 0
         if not is_used.any():
             continue
+
         # Extra passes must not make an outlier look common.
         is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
         old = _select_extremes(*map(_stored_extremes, stored))
-        new = _select_extremes(own[is_new])
-        if not len(extremes := _select_extremes(old, new)):
+        new = _select_extremes(values[is_new])
+        extremes = _select_extremes(old, new)
+        if not len(extremes):
             continue
+
         low, high = _inlier_bounds(extremes)
         margin = _GROSS * (high - low)
-        is_gross = is_used & ((own < low - margin) | (own > high + margin))
-        outliers = own[is_gross & is_new]
+        is_gross = is_used & ((values < low - margin) | (values > high + margin))
+        outliers = values[is_gross & is_new]
         _warn_about_outliers(outliers, int(stored[0, _LIMITED]), low, high)
+
         sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_variable_name(label)] = sample.astype(np.float32)[None]
+
         # A model on top of a base model has no label statistics.
         seen = stored[:, SEEN].sum()
-        known = dense.get(loss.variable)
-        if known is not None and len(old) and (old[0] < low or old[-1] > high):
-            margin *= max(seen, known[..., 0].max()) >= _YOUNG
-            least, most = _inlier_bounds(old)
-            if least < low - margin or most > high + margin:
-                restart = np.zeros((2, known.size), np.float32)
-                if not label:
-                    restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
-                updates[loss.variable + WITH_STATE] = restart
+        stats = dense.get(loss.variable)
+        if stats is not None and _stats_include_outlier(stats, seen, old, low, high):
+            restart = np.zeros((2, stats.size), np.float32)  # the values, and the optimizer's state
+            if not label:
+                restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
+            updates[loss.variable + WITH_STATE] = restart
+
         batch = replace(batch, labels=labels)
-        own.clip(low, high, out=own)
+        values.clip(low, high, out=values)
         if label:
-            own[is_gross] = np.nan
+            values[is_gross] = np.nan
         elif is_gross.any():
             weights = np.where(is_gross, 0, 1 if batch.weights is None else batch.weights)
             batch = replace(batch, weights=weights.astype(np.float32))
     return batch, updates
 
 
+def _stats_include_outlier(stats: F32, seen: float, old: F32, low: float, high: float) -> bool:
+    """Return whether an earlier label passed as usual, but is an outlier by the new bounds `low` and `high`.
+
+    seen, old: The number of earlier labels, and their sorted extremes.
+    """
+    exceeds_bounds = len(old) and (old[0] < low or old[-1] > high)
+    if not exceeds_bounds:
+        return False
+
+    is_mature = max(seen, stats[..., 0].max()) >= _YOUNG
+    margin = _GROSS * (high - low) if is_mature else 0.0
+    accepted_low, accepted_high = _inlier_bounds(old)
+    return accepted_low < low - margin or accepted_high > high + margin
+
+
 def clip_outliers(labels: F32) -> F32:
     """Return the labels, limited by their own extremes. NaN stays as it is."""
-    given = labels[~np.isnan(labels)]
-    return labels.clip(*_inlier_bounds(_select_extremes(given))) if len(given) else labels
+    present = labels[~np.isnan(labels)]
+    return labels.clip(*_inlier_bounds(_select_extremes(present))) if len(present) else labels
 
 
 def gross_outlier_mask(labels: F32) -> Bool:
     """Return which of the labels lie so far outside the others that training skips them."""
     usual = clip_outliers(labels)
-    found: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
-    return found
+    is_gross: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
+    return is_gross
 
 
 def _warn_about_outliers(outliers: F32, before: int, low: float, high: float) -> None:
@@ -162,7 +193,10 @@ def _warn_about_outliers(outliers: F32, before: int, low: float, high: float) ->
         logger.warning(
             "the label %g is far outside all others, which lie between %g and %g, so training skips "
             "it (%d so far); check the label column",
-            *(outliers[0], low, high, total),
+            outliers[0],
+            low,
+            high,
+            total,
         )
 
 
@@ -170,6 +204,7 @@ def _label_stats(loss: Loss, extremes: F32, count: float) -> F32:
     """Return the statistics of `count` labels. An outlier stays hidden only while most labels equal the median."""
     weights = np.ones_like(extremes)
     weights[len(weights) // 2] += count - len(weights)
+    # The first pass finds the mean, and the second the errors of predicting it.
     first = loss.label_stats(extremes, weights, extremes, np.zeros(3, np.float32))
     logits = np.full_like(extremes, loss.base_logit(first.item(1)))
     return loss.label_stats(extremes, weights, logits, first)
@@ -181,10 +216,10 @@ def _stored_extremes(row: F32) -> F32:
 
 def _select_extremes(*labels: F32) -> F32:
     """Return the smallest and the largest labels in ascending order, or all labels if there are few."""
-    found = np.sort(np.concatenate(labels))
-    if len(found) <= 2 * _PER_SIDE:
-        return found
-    return np.concatenate([found[:_PER_SIDE], found[-_PER_SIDE:]])
+    ordered = np.sort(np.concatenate(labels))
+    if len(ordered) <= 2 * _PER_SIDE:
+        return ordered
+    return np.concatenate([ordered[:_PER_SIDE], ordered[-_PER_SIDE:]])
 
 
 def _inlier_bounds(extremes: F32) -> tuple[float, float]:
@@ -194,9 +229,12 @@ def _inlier_bounds(extremes: F32) -> tuple[float, float]:
     differing = len(values) - int(np.unique(values, return_counts=True)[1].max())
     if differing < 3:
         return values.item(0), values.item(-1)
+
     rank = max(differing // _LEFT_OUT, 2)
     low = values[rank - 1]
     high = values[-rank]
-    margin = _WIDTHS * _CHANCE ** (1 / (2 - differing)) * (high - low)
+    # This factor is 1 / _CHANCE for three differing labels, and approaches 1 for many.
+    widening = _CHANCE ** (1 / (2 - differing))
+    margin = _WIDTHS * widening * (high - low)
     usual = values[(low - margin <= values) & (values <= high + margin)]
     return usual.item(0), usual.item(-1)

@@ -14,7 +14,7 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.rows import InputRows
     from trilith.model.loss import Loss
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 # Positive weights are clipped to this range, which leaves room in float32 for the weights of downsampling.
 _RANGE = 1e-32, 1e32
 _FEATURE = "weight"
-_LEVELS = 2.0 ** np.arange(127, -128, -1)
+# The levels of weight are the powers of two of float32, heaviest first.
+_TOP_EXPONENT = 127
+_LEVELS = 2.0 ** np.arange(_TOP_EXPONENT, -_TOP_EXPONENT - 1, -1)
 # The number of recent examples, then their share at each level of weight, for negatives and for positives.
 HISTOGRAM = DenseSpec("labels.weights", (1 + 2 * len(_LEVELS),), RunningMean(1 + 2 * len(_LEVELS)))
 # An outlier counts at most this many times as much as the heaviest common weight of its class.
@@ -32,12 +34,28 @@ _HEAVIEST = 16
 # Metrics sum in fixed point, which suits common weights in this range.
 _FOR_METRICS = 2.0**-4, 2.0**14
 LARGEST_COUNT = 2.0**24  # metrics clip larger weights (Batch.example_counts)
+
 # Features have as many positive as negative rows in an aggregated log. Independent rows score above 0.5.
 # Fewer distinct features may be balanced by chance, so their limit is lower.
-_MOST_IMBALANCE, _ENOUGH_CELLS = 0.35, 20
+_MOST_IMBALANCE = 0.35
+_ENOUGH_CELLS = 20
 # In a log without rows for counts of 0, the rarer outcome is lighter by this factor and these standard errors,
 # and this share of its counts is 1. Without those ones, it must be much lighter.
-_LIGHTER, _SIGMAS, _ONES, _MUCH_LIGHTER = 1.4, 6, 0.05, 4
+_LIGHTER = 1.4
+_SIGMAS = 6
+_ONES = 0.05
+_MUCH_LIGHTER = 4
+# Class weights and sampling rates have few values. Beyond one for each class, counts have this many, or in a
+# short batch, one for every few rows.
+_ENOUGH_VALUES = 6
+_ROWS_PER_VALUE = 4
+# If more than this share of the rows have distinct numeric features, each row is a single event.
+_DISTINCT_SHARE = 0.9
+# Integer weights that differ by more than this factor may be counts, and get a warning.
+_WIDE_RATIO = 20
+# A rate times its count is on average this near to an integer. Unrelated numbers are 0.25 away.
+_RATE_TOLERANCE = 0.05
+
 _GUESSED = "the weights are integers, so a row trains as that many examples; set weight.counts: true or false"
 _UNSURE = (
     "the weights are integers, but the rows do not show that they are counts, so only the ratios are used; "
@@ -69,27 +87,36 @@ class WeightSpec:
     def example_counts(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
         """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
         weights = np.asarray(batch.weights, np.float64)
-        first = np.atleast_2d(np.asarray(batch.labels).T)[0]
-        if self.counts is not None or not (used := (weights > 0) & ~np.isnan(first)).any():
-            return weights if self.counts and batch.size else None, None
-        labels = first[used]
-        given = weights[used]
-        signs = np.where(labels == 0, -1, 1)
-        # Class weights and sampling rates have few values.
-        if len(np.unique(given * signs)) - len(np.unique(signs)) < np.clip(len(given) // 4, 1, 6):
+        if self.counts is not None:
+            return (weights if self.counts and batch.size else None), None
+
+        first_labels = np.atleast_2d(np.asarray(batch.labels).T)[0]
+        is_used = (weights > 0) & ~np.isnan(first_labels)
+        labels = first_labels[is_used]
+        used_weights = weights[is_used]
+        if not len(labels) or _has_few_values(labels, used_weights):
             return None, None
-        are_integers = given.min() < 2**24 and not (given % 1).any()
-        if not np.isin(labels, (0, 1)).all():
+
+        # Beyond LARGEST_COUNT, every float32 is an integer.
+        are_integers = used_weights.min() < LARGEST_COUNT and not (used_weights % 1).any()
+        is_binary = np.isin(labels, (0, 1)).all()
+        if not is_binary:
             # Rows with continuous features are single events, unless their labels are rates.
-            is_single = len(np.unique(np.nansum(batch.dense[used], axis=1))) > 0.9 * len(given)
-            is_counted = are_integers and (are_rates(labels, given) or not is_single)
-            return (weights, _GUESSED) if is_counted else (None, None)
-        cells = np.unique(np.asarray(batch.hashes)[used], return_inverse=True)[1]
+            distinct_rows = len(np.unique(np.nansum(batch.dense[is_used], axis=1)))
+            are_single_events = distinct_rows > _DISTINCT_SHARE * len(labels)
+            are_counts = are_integers and (are_rates(labels, used_weights) or not are_single_events)
+            return (weights, _GUESSED) if are_counts else (None, None)
+
         # Only a whole block can tell the unit of fractional counts.
-        if (are_integers or is_block) and is_aggregated(cells, labels, given):
-            unit = 1 if are_integers else max(given.min(), given.max() / LARGEST_COUNT)
+        cells = np.unique(np.asarray(batch.hashes)[is_used], return_inverse=True)[1]
+        if (are_integers or is_block) and is_aggregated(cells, labels, used_weights):
+            unit = (
+                1 if are_integers else max(used_weights.min(), used_weights.max() / LARGEST_COUNT)
+            )
             return weights / unit, None
-        return None, _UNSURE if are_integers and given.max() > 20 * given.min() else None
+
+        may_be_counts = are_integers and used_weights.max() > _WIDE_RATIO * used_weights.min()
+        return None, (_UNSURE if may_be_counts else None)
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without a valid weight are rejected and get 0.
@@ -105,30 +132,63 @@ class WeightSpec:
         return np.where(bad | (numbers.values == 0), np.float32(0), weights)
 
 
+def _has_few_values(labels: F64, weights: F64) -> bool:
+    """Return whether the weights have so few distinct values that they are class weights or sampling rates."""
+    signs = np.where(labels == 0, -1, 1)
+    extra_values = len(np.unique(weights * signs)) - len(np.unique(signs))
+    return bool(extra_values < np.clip(len(weights) // _ROWS_PER_VALUE, 1, _ENOUGH_VALUES))
+
+
 def are_rates(labels: F64, weights: F64) -> bool:
     """Return whether fractional labels are integers divided by their weights."""
-    return bool((labels % 1).any() and abs((labels * weights + 0.5) % 1 - 0.5).mean() < 0.05)
+    if not (labels % 1).any():
+        return False
+    distances_to_integers = abs((labels * weights + 0.5) % 1 - 0.5)
+    return bool(distances_to_integers.mean() < _RATE_TOLERANCE)
 
 
 def is_aggregated(cells: I64, labels: F64, weights: F64) -> bool:
     """Return whether rows with binary labels and positive weights count outcomes. `cells` numbers their features."""
     signs = np.where(labels == 0, -1, 1)
-    sizes = np.bincount(cells)
-    is_rarer = signs * (signs.sum() + 0.5) < 0
-    rarer = cells[is_rarer]
-    imbalance = (np.bincount(cells, signs) ** 2 / sizes)[rarer]
-    evidence = np.log1p(np.bincount(cells, weights) / weights.min())[rarer]
-    most = _MOST_IMBALANCE * min(len(np.unique(rarer)) / _ENOUGH_CELLS, 1) ** 2
-    if imbalance @ evidence < most * evidence.sum():
+    rarer_sign = -1 if signs.sum() >= 0 else 1
+    is_rarer = signs == rarer_sign
+    if _has_balanced_cells(cells, signs, weights, is_rarer):
         return True
-    # Downsampling leaves the rarer outcome one weight, or gives the other a common factor.
-    if (weights % 1).any() or len(np.unique(weights[is_rarer])) < 3:
+    if (weights % 1).any() or _looks_downsampled(weights, is_rarer):
         return False
-    if np.gcd.reduce(np.minimum(weights[~is_rarer], LARGEST_COUNT).astype(np.int64)) > 1:
-        return False
-    # This is a regression of the log weight on the outcome, among rows with equal features.
-    x, y = (own - (np.bincount(cells, own) / sizes)[cells] for own in (is_rarer, np.log(weights)))
-    noise = np.sqrt((x @ x) * (y @ y) / max(len(cells) - len(sizes), 1))
+    return _is_rarer_outcome_lighter(cells, weights, is_rarer)
+
+
+def _has_balanced_cells(cells: I64, signs: I64, weights: F64, is_rarer: Bool) -> bool:
+    """Return whether the cells with the rarer outcome have about as many positive as negative rows.
+
+    A cell's imbalance is (positives - negatives)^2 / rows. Cells with more weight count more toward the mean.
+    """
+    rarer_cells = cells[is_rarer]
+    imbalance = (np.bincount(cells, signs) ** 2 / np.bincount(cells))[rarer_cells]
+    evidence = np.log1p(np.bincount(cells, weights) / weights.min())[rarer_cells]
+    limit = _MOST_IMBALANCE * min(len(np.unique(rarer_cells)) / _ENOUGH_CELLS, 1) ** 2
+    return bool(imbalance @ evidence < limit * evidence.sum())
+
+
+def _looks_downsampled(weights: F64, is_rarer: Bool) -> bool:
+    """Return whether the rarer outcome has at most two weights, or those of the other have a common factor."""
+    if len(np.unique(weights[is_rarer])) < 3:
+        return True
+    common_weights = np.minimum(weights[~is_rarer], LARGEST_COUNT).astype(np.int64)
+    return bool(np.gcd.reduce(common_weights) > 1)
+
+
+def _is_rarer_outcome_lighter(cells: I64, weights: F64, is_rarer: Bool) -> bool:
+    """Regress the log weight y on the outcome x within cells, and test whether the slope is clearly negative."""
+    sizes = np.bincount(cells)
+    log_weights = np.log(weights)
+    x = is_rarer - (np.bincount(cells, is_rarer) / sizes)[cells]
+    y = log_weights - (np.bincount(cells, log_weights) / sizes)[cells]
+
+    # The slope is (x @ y) / (x @ x). `noise` is the standard error of its numerator.
+    degrees_of_freedom = max(len(cells) - len(sizes), 1)
+    noise = np.sqrt((x @ x) * (y @ y) / degrees_of_freedom)
     factor = _LIGHTER if (weights[is_rarer] == 1).mean() > _ONES else _MUCH_LIGHTER
     return bool(-(x @ y) > max(np.log(factor) * (x @ x), _SIGMAS * noise))
 
@@ -143,25 +203,46 @@ class ScaledBatch(NamedTuple):
 
 def scale_sample_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> ScaledBatch:
     """Divide a batch's weights by a power of two, and limit outliers. Weights of 0 and 1 stay as they are."""
-    known = dense.get(HISTOGRAM.name)
+    histogram = dense.get(HISTOGRAM.name)
     weights = batch.weights
-    if known is None or weights is None or batch.labels is None or not weights.any():
+    if histogram is None or weights is None or batch.labels is None or not weights.any():
         return ScaledBatch(batch, {})
+
+    # Count the examples by class and level, as [2, levels]. Numeric labels all have the class 0.
     used = weights > 0
     classes = ((batch.labels.reshape(batch.size, -1)[:, 0] > 0) & (not loss.of_numbers)).astype(int)
-    bins = len(_LEVELS) * classes[used] + 127 - np.rint(np.log2(weights[used])).astype(int)
-    own = np.bincount(bins, minlength=2 * len(_LEVELS))
-    counts = (own + np.rint(known[0] * known[1:])).reshape(2, -1)
-    # The heaviest sqrt(n) / 2 of a class's n examples are outliers, so that they cannot silence all others.
-    heavier = counts.cumsum(axis=1)
-    common = _LEVELS[(heavier > np.sqrt(heavier[:, -1:]) / 2).argmax(axis=1)] * counts.any(axis=1)
+    exponents = np.rint(np.log2(weights[used])).astype(int)
+    bins = len(_LEVELS) * classes[used] + _TOP_EXPONENT - exponents
+    batch_counts = np.bincount(bins, minlength=2 * len(_LEVELS))
+    recent_counts = np.rint(histogram[0] * histogram[1:])
+    counts = (batch_counts + recent_counts).reshape(2, -1)
+
+    common = _heaviest_common_weights(counts)
+    unit = _training_unit(counts, common)
+
+    scaled = np.minimum(weights, _OUTLIER * common[classes]) / unit
+    update = {HISTOGRAM.name: np.append(len(bins), batch_counts / len(bins)).astype(np.float32)}
+    metrics_unit = float(common.max() / np.clip(common.max(), *_FOR_METRICS))
+    return ScaledBatch(replace(batch, weights=scaled.astype(np.float32)), update, metrics_unit)
+
+
+def _heaviest_common_weights(counts: F64) -> F64:
+    """Return each class's heaviest level that is no outlier, or 0 if the class has no examples.
+
+    The heaviest sqrt(n) / 2 of a class's n examples are outliers, so that they cannot silence all others.
+    """
+    at_least_as_heavy = counts.cumsum(axis=1)
+    outliers = np.sqrt(at_least_as_heavy[:, -1:]) / 2
+    common: F64 = _LEVELS[(at_least_as_heavy > outliers).argmax(axis=1)] * counts.any(axis=1)
+    return common
+
+
+def _training_unit(counts: F64, common: F64) -> float:
+    """Return the power of two that is nearest to sum(w² e²) / sum(w e²). e is the error of predicting the base rate."""
     levels = np.minimum(_LEVELS, _OUTLIER * common[:, None])
     mass = (counts * levels).sum(axis=1)
     typical = (counts * levels**2).sum(axis=1) / np.maximum(mass, _LEVELS[-1])
-    # This is sum(w² e²) / sum(w e²), where e is the error of predicting the base rate.
+
+    # A class's error is the other class's share of the mass, so the formula reduces to this mean.
     unit = typical @ mass[::-1] / mass.sum() if mass.all() else typical.max()
-    unit = 2 ** np.rint(np.log2(max(unit, typical.max() / _HEAVIEST)))
-    scaled = np.minimum(weights, _OUTLIER * common[classes]) / unit
-    update = {HISTOGRAM.name: np.append(len(bins), own / len(bins)).astype(np.float32)}
-    metrics_unit = float(common.max() / np.clip(common.max(), *_FOR_METRICS))
-    return ScaledBatch(replace(batch, weights=scaled.astype(np.float32)), update, metrics_unit)
+    return float(2 ** np.rint(np.log2(max(unit, typical.max() / _HEAVIEST))))

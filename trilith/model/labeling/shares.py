@@ -28,10 +28,11 @@ class LabelShares:
         The first batch estimates the label statistics from its own labels.
         """
         loss = self.loss
-        known = variables.get(self.loss.variable)
-        if known is None or known[0] < len(labels):
+        stats = variables.get(loss.variable)
+        labels_so_far = 0 if stats is None else stats[0]
+        if stats is None or labels_so_far < len(labels):
             limited = clip_outliers(labels[:, 0])
-            known = loss.updated_stats(limited[~np.isnan(limited)], known)
-        return loss.to_unit_interval(labels, known), loss.to_unit_interval(
-            np.zeros(1, np.float32), known
-        )
+            stats = loss.updated_stats(limited[~np.isnan(limited)], stats)
+
+        zero = np.zeros(1, np.float32)
+        return loss.to_unit_interval(labels, stats), loss.to_unit_interval(zero, stats)

@@ -16,6 +16,8 @@ from trilith.ps.optimizers import SampleMerger
 from trilith.ps.optimizers.kernels import floor
 
 FLOOR = "floor"
+# A sample has a prediction, a label, a weight, and whether its batch was predicted at once.
+_SAMPLE_ROWS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +25,7 @@ class FloorMerger(SampleMerger):
     name = FLOOR
 
     def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
-        return 4
+        return _SAMPLE_ROWS
 
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
         floor.train_floor(weights, samples.copy())
@@ -31,8 +33,9 @@ class FloorMerger(SampleMerger):
 
 def floor_training_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
     """Return a training batch as the samples of train_floor(). `joined` means that it is predicted at once."""
-    samples = np.empty((4, batch.size), np.float32)
-    samples[floor.PREDICTION], samples[floor.LABEL] = predictions, batch.labels
+    samples = np.empty((_SAMPLE_ROWS, batch.size), np.float32)
+    samples[floor.PREDICTION] = predictions
+    samples[floor.LABEL] = batch.labels
     samples[floor.WEIGHT] = 1 if batch.weights is None else batch.weights
     samples[floor.JOINED] = joined
     if batch.repeats is not None and not batch.repeats.all():  # later passes may release the floor
@@ -52,9 +55,8 @@ class FloorStage(OutputStage):
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         if given.dense[self.variable].item(floor.SLOPE) == 1:
             return logits
-        slope, offset = self._slope_and_intercept(
-            given.dense, 0 if given.has_labels else float(self._shift)
-        )
+        shift = 0 if given.has_labels else float(self._shift)
+        slope, offset = self._slope_and_intercept(given.dense, shift)
         return logits * np.float32(slope) + np.float32(offset)
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:  # noqa: ARG002
@@ -64,5 +66,7 @@ class FloorStage(OutputStage):
         return logits.scaled(*self._slope_and_intercept(given.dense, float(self._shift)))
 
     def _slope_and_intercept(self, dense: Mapping[str, F32], shift: float) -> tuple[float, float]:
-        rate, slope = map(dense[self.variable].item, (floor.RATE, floor.SLOPE))
+        """Return the coefficients of slope * logit + (1 - slope) * the base rate's logit."""
+        rate = dense[self.variable].item(floor.RATE)
+        slope = dense[self.variable].item(floor.SLOPE)
         return slope, (1 - slope) * (LOGISTIC.base_logit(rate) + shift)

@@ -40,6 +40,10 @@ _REACH = np.float32(5)
 # The share of the values that each quantile stands for.
 _MASSES = np.exp(-0.5 * SCORES.astype(np.float64) ** 2) * np.gradient(SCORES)
 _MASSES /= _MASSES.sum()
+# If one gap between quantiles spans this share of the range, the column is a flag or has a sentinel such as 999999.
+_LARGEST_GAP = 0.95
+# A first batch with a weight above this counts as heavily weighted.
+_HEAVY_WEIGHT = 2
 
 
 class Normaliser(InputStage):
@@ -55,29 +59,36 @@ class Normaliser(InputStage):
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
         self._level: F32 = np.empty(len(SCORES), np.float32)
         self._linear = layout.standardised
+        # The bytes of the latest quantiles, with the result of _linear_knots() for them.
         self._last: tuple[bytes, F32, F32] | None = None
 
     @classmethod
     def is_used(cls, spec: PipelineSpec) -> bool:  # noqa: ARG003
         return True
 
-    def _quantile_knots(self, known: F32) -> tuple[F32, F32 | None]:
+    def _quantile_knots(self, sketches: F32) -> tuple[F32, F32 | None]:
         """Return the values that map to SCORES, and a factor for each input's score if any is linear."""
         if not self._linear:
-            return known, None
-        if self._last is None or self._last[0] != known.tobytes():
-            quantiles = known[:, 1:]
-            rows = np.isin(["", *self.names], self._linear)
-            mean = quantiles @ _MASSES[:, None]
-            deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
-            # If one gap spans nearly all of the range, the column is a flag or has a sentinel such as 999999.
-            rows &= np.diff(quantiles).max(axis=1) < 0.95 * np.ptp(quantiles, axis=1)
-            knots = known.copy()
-            factors = np.ones(self._width, np.float32)
-            knots[rows, 1:] = (mean + deviation * _REACH * SCORES)[rows]
-            factors[self._columns[rows[1:]]] = _REACH
-            self._last = known.tobytes(), knots, factors
+            return sketches, None
+        key = sketches.tobytes()
+        if self._last is None or self._last[0] != key:
+            self._last = (key, *self._linear_knots(sketches))
         return self._last[1:]
+
+    def _linear_knots(self, sketches: F32) -> tuple[F32, F32]:
+        """Give the standardized inputs knots on a straight line, so that interpolation yields z-score / _REACH."""
+        quantiles = sketches[:, 1:]  # column 0 is the count
+        mean = quantiles @ _MASSES[:, None]
+        deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
+
+        is_linear = np.isin(["", *self.names], self._linear)
+        is_linear &= np.diff(quantiles).max(axis=1) < _LARGEST_GAP * np.ptp(quantiles, axis=1)
+
+        knots = sketches.copy()
+        knots[is_linear, 1:] = (mean + deviation * _REACH * SCORES)[is_linear]
+        factors = np.ones(self._width, np.float32)
+        factors[self._columns[is_linear[1:]]] = _REACH
+        return knots, factors
 
     def dense_shapes(self) -> dict[str, DenseShape]:
         """Return the shape of the `quantiles` variable: a count and the quantiles of each normalized feature.
@@ -93,12 +104,17 @@ class Normaliser(InputStage):
 
         A column without running quantiles uses those of the training batch, or becomes 0 in inference.
         """
-        if not self.names or not len(numbers) or (known := dense.get(QUANTILES)) is None:
+        if not self.names or not len(numbers):
             return numbers
+        sketches = dense.get(QUANTILES)
+        if sketches is None:
+            return numbers
+
         if updates is not None:
             updates[QUANTILES] = sample_columns(numbers, self._columns)
-            known = fill_missing_quantiles(known, updates[QUANTILES])
-        knots, factors = self._quantile_knots(np.ascontiguousarray(known))
+            sketches = fill_missing_quantiles(sketches, updates[QUANTILES])
+
+        knots, factors = self._quantile_knots(np.ascontiguousarray(sketches))
         out = np.empty_like(numbers)
         write = normal_scores_small if numbers.size <= BRIEF else normal_scores
         write(np.ascontiguousarray(numbers), self._columns, knots[1:], SCORES, self._level, out)
@@ -108,24 +124,28 @@ class Normaliser(InputStage):
         """Add quantile normalization (see apply()) to an ONNX graph, as a sum of clipped linear segments."""
         if not self.names:
             return numbers
+
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
-        quantiles[self._columns] = np.maximum.accumulate(
-            self._quantile_knots(dense[QUANTILES])[0][1:, 1:], axis=1
-        )
+        knots, _ = self._quantile_knots(dense[QUANTILES])
+        quantiles[self._columns] = np.maximum.accumulate(knots[1:, 1:], axis=1)
+
+        # apply() gives the scores at the quantiles, and beyond both ends.
         levels = self.apply(quantiles.T.copy(), dense, None).T
-        least, most = self.apply(
-            np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32), dense, None
-        )
+        infinities = np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32)
+        least, most = self.apply(infinities, dense, None)
+
+        # Each segment adds its rise, times the share of the segment that lies below the number.
         gaps = np.diff(quantiles)
         shares = (numbers.expand_dims(2) - quantiles[:, :-1]).apply(
             "Div", np.where(gaps > 0, gaps, 1)
         )
-        found = (shares.apply("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
-        found = numbers.apply("Less", quantiles[:, 0]).apply("Where", least, found)
-        found = numbers.apply("Greater", quantiles[:, -1]).apply("Where", most, found)
-        found = numbers.apply("IsNaN").apply("Where", 0.0, found)
+        scores = (shares.apply("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
+
+        scores = numbers.apply("Less", quantiles[:, 0]).apply("Where", least, scores)
+        scores = numbers.apply("Greater", quantiles[:, -1]).apply("Where", most, scores)
+        scores = numbers.apply("IsNaN").apply("Where", 0.0, scores)
         is_scored = np.isin(np.arange(self._width), self._columns)
-        return numbers.graph.add_node("Where", is_scored, found, numbers)
+        return numbers.graph.add_node("Where", is_scored, scores, numbers)
 
 
 class BaseRate:
@@ -137,11 +157,9 @@ class BaseRate:
         self.fixed = np.float32(initial_bias or 0)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        return (
-            {self._loss.variable: self._loss.label_stats_shape()}
-            if self._uses_observed_mean
-            else {}
-        )
+        if not self._uses_observed_mean:
+            return {}
+        return {self._loss.variable: self._loss.label_stats_shape()}
 
     def logits(self, scores: F32, dense: Mapping[str, F32]) -> F32:
         """Convert scores to logits in place."""
@@ -153,12 +171,16 @@ class BaseRate:
     def batch_logits(self, scores: F32, inputs: Inputs) -> F32:
         """Convert scores to logits in place. A heavily weighted first batch uses its own base rate."""
         logits = self.logits(scores, inputs.dense)
+
         sampling = inputs.batch.sampling
         is_weighted = sampling is not None and sampling.correction == "weight"
         if inputs.batch.weights is not None and type(self._loss) is Loss:
-            is_weighted |= inputs.batch.weights.max(initial=0) > 2
-        if is_weighted and self._uses_observed_mean and inputs.dense[self._loss.variable][0] <= 0:
-            logits += running_label_log_odds(inputs.batch)
+            is_weighted |= inputs.batch.weights.max(initial=0) > _HEAVY_WEIGHT
+
+        if is_weighted and self._uses_observed_mean:
+            labels_so_far = inputs.dense[self._loss.variable][0]
+            if labels_so_far <= 0:
+                logits += running_label_log_odds(inputs.batch)
         return logits
 
     def to_onnx(self, scores: Value, dense: Mapping[str, F32]) -> Value:
@@ -169,12 +191,9 @@ class BaseRate:
 
     def score_gradients(self, dlogits: F32, dense: Mapping[str, F32]) -> F32:
         """Convert logit gradients to gradients with respect to the scores."""
-        loss = self._loss
-        return (
-            loss.score_gradients(dlogits, dense[loss.variable])
-            if self._uses_observed_mean
-            else dlogits
-        )
+        if not self._uses_observed_mean:
+            return dlogits
+        return self._loss.score_gradients(dlogits, dense[self._loss.variable])
 
     def update(self, logits: F32, inputs: Inputs) -> Mapping[str, F32]:
         """Return a batch's update to the label statistics."""
@@ -198,5 +217,5 @@ def running_label_log_odds(batch: Batch) -> F32:
     counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64)
     counts *= 1 if batch.weights is None else batch.weights
     positives, negatives = np.cumsum(counts, axis=1) - counts + 0.5
-    found: F32 = np.log(positives / negatives).astype(np.float32)
-    return found
+    log_odds: F32 = np.log(positives / negatives).astype(np.float32)
+    return log_odds

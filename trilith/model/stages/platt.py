@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 SCALING = "platt_scaling"
 # The state of a segment: its evidence (the sum of p (1 - p), roughly its positives), the offset, the mean and
 # variance of its logits, and the slope minus 1.
-_KNOWN, _OFFSET, _MEAN, _VARIANCE, _SLOPE = range(5)
+_EVIDENCE, _OFFSET, _MEAN, _VARIANCE, _SLOPE = range(5)
 _WIDTH = 5
 # Prior evidence, which keeps the first positives from causing large swings.
 _PRIOR = 20.0
@@ -38,7 +38,8 @@ _PRIOR = 20.0
 _LEAST_VARIANCE = 0.25
 # The largest change of the offset or the slope per batch.
 _LARGEST_MOVE = 1.0
-_LEAST_SLOPE, _LARGEST_SLOPE = -0.8, 4.0
+_LEAST_SLOPE = -0.8
+_LARGEST_SLOPE = 4.0
 # A correct calibration loses this many nats to its input in at most one of a million batches (Markov's inequality).
 _LARGEST_LOSS = math.log(1e6)
 
@@ -67,8 +68,8 @@ class PlattScaling:
     def dense_shape(self) -> DenseShape:
         """Return the shape of the calibration variable, with one named row of 5 values per segment."""
         optimizer = RunningMean(group=_WIDTH, horizon=self.memory, prior=_PRIOR)
-        own = ((f"segment {fid:016x}\t{self.feature}", 1) for fid in self.fids)
-        parts = (("segment of all others", 1), *own), None
+        named = ((f"segment {fid:016x}\t{self.feature}", 1) for fid in self.fids)
+        parts = (("segment of all others", 1), *named), None
         return DenseShape((1 + len(self.fids), _WIDTH), optimizer=optimizer, parts=parts)
 
     def segments(self, batch: Batch) -> I64:
@@ -79,32 +80,30 @@ class PlattScaling:
 
     def _lookup_segments(self, fids: U64) -> I64:
         places = np.minimum(np.searchsorted(self._fid_array, fids), len(self._fid_array) - 1)
-        found: I64 = np.where(self._fid_array[places] == fids, places + 1, 0)
-        return found
+        segments: I64 = np.where(self._fid_array[places] == fids, places + 1, 0)
+        return segments
 
-    def coefficients(self, known: F32) -> tuple[F32, F32]:
+    def coefficients(self, state: F32) -> tuple[F32, F32]:
         """Return the factor and the offset that calibrate each segment's logits."""
-        slopes = np.clip(known[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
-        return 1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN]
+        slopes = np.clip(state[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
+        return 1 + slopes, state[:, _OFFSET] - slopes * state[:, _MEAN]
 
-    def apply_correction(self, logits: F32, segments: I64, known: F32) -> F32:
+    def apply_correction(self, logits: F32, segments: I64, state: F32) -> F32:
         """Return calibrated logits (float32[n]). `logits` must already be corrected for negative sampling."""
-        factors, offsets = self.coefficients(known)
-        found: F32 = logits * factors[segments] + offsets[segments]
-        return found
+        factors, offsets = self.coefficients(state)
+        calibrated: F32 = logits * factors[segments] + offsets[segments]
+        return calibrated
 
     def segment_indices(self, given: Inputs | Candidates) -> int | I64:
         """Return the segment of each example (int64[n]), or one int if they share it, which is faster."""
         if self.feature is None or not self.fids:
             return 0
         fids = given.fids_of(self.feature)
-        return (
-            self._fid_segments.get(fids.item(), 0)
-            if len(fids) == 1
-            else self._lookup_segments(fids)
-        )
+        if len(fids) == 1:
+            return self._fid_segments.get(fids.item(), 0)
+        return self._lookup_segments(fids)
 
-    def batch_update(self, batch: Batch, logits: F32, known: F32) -> F32:
+    def batch_update(self, batch: Batch, logits: F32, state: F32) -> F32:
         """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
 
         This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
@@ -112,56 +111,63 @@ class PlattScaling:
         to its input on this batch has it halved instead (docs/design/optimizers.md#bounds).
         """
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        found = np.zeros_like(known)
+        update = np.zeros_like(state)
         if not batch.size:
-            return found
+            return update
+
         counts = batch.example_counts(batch.labels)
         weights: F64 = np.ones(batch.size) if counts is None else counts.astype(np.float64)
-        whole = (
-            logits if batch.sampling is None else logits + np.float32(batch.sampling.logit_shift)
-        )
+        if batch.sampling is not None:
+            logits = logits + np.float32(batch.sampling.logit_shift)
         segments = self.segments(batch)
-        calibrated = self.apply_correction(whole, segments, known).astype(np.float64)
-        losses = np.logaddexp(0, calibrated) - np.logaddexp(0, whole)
-        losses -= batch.labels * (calibrated - whole)
-        surplus = weights * (batch.labels - 0.5 - 0.5 * np.tanh(0.5 * calibrated))
-        # With bounded logits, a prediction that rounds to 0 or 1 still counts, and can be corrected.
-        spread = weights / (2 + 2 * np.cosh(calibrated.clip(-LARGEST_LOGIT, LARGEST_LOGIT)))
-        whole = whole.clip(-LARGEST_LOGIT, LARGEST_LOGIT)
-        rows = len(known)
+        calibrated = self.apply_correction(logits, segments, state).astype(np.float64)
 
         def sum_by_segment(values: F64) -> F64:
-            return np.bincount(segments, values, rows).astype(np.float64)
+            return np.bincount(segments, values, len(state)).astype(np.float64)
 
-        more = sum_by_segment(spread)
-        active = np.flatnonzero(more > 0)
-        means = sum_by_segment(spread * whole)[active] / more[active]
-        before = known[active, _KNOWN] > 0
-        middle = np.zeros(rows)
-        middle[active] = np.where(before, known[active, _MEAN], means)
-        apart = whole - middle[segments]
-        variances = sum_by_segment(spread * apart**2)[active] / more[active]
-        found[active, _KNOWN] = more[active]
-        found[active, _MEAN], found[active, _VARIANCE] = means, variances
-        shares = more[active] / (known[active, _KNOWN] + more[active] + _PRIOR)
-        varies = np.maximum(known[active, _VARIANCE], _LEAST_VARIANCE)
-        for column, gradients, limits in (
-            (_OFFSET, sum_by_segment(surplus)[active], (-LARGEST_LOGIT, LARGEST_LOGIT)),
-            (
-                _SLOPE,
-                sum_by_segment(surplus * apart)[active] / varies,
-                (_LEAST_SLOPE, _LARGEST_SLOPE),
-            ),
-        ):
-            current = known[active, column]
-            moves = np.clip(shares * gradients / more[active], -_LARGEST_MOVE, _LARGEST_MOVE)
-            found[active, column] = current + (np.clip(current + moves, *limits) - current) / shares
-        # Heavy weights are no more evidence than their effective sample size.
+        # With p = sigmoid(calibrated), these are w (label - p) and w p (1 - p). With bounded logits, a prediction
+        # that rounds to 0 or 1 still counts, and can be corrected.
+        residuals = weights * (batch.labels - 0.5 - 0.5 * np.tanh(0.5 * calibrated))
+        curvatures = weights / (2 + 2 * np.cosh(calibrated.clip(-LARGEST_LOGIT, LARGEST_LOGIT)))
+        all_evidence = sum_by_segment(curvatures)
+        active = np.flatnonzero(all_evidence > 0)
+        evidence = all_evidence[active]
+        update[active, _EVIDENCE] = evidence
+
+        # The pivot is a segment's stored mean logit, or the batch's if the segment is new.
+        bounded = logits.clip(-LARGEST_LOGIT, LARGEST_LOGIT)
+        means = sum_by_segment(curvatures * bounded)[active] / evidence
+        pivots = np.zeros(len(state))
+        pivots[active] = np.where(state[active, _EVIDENCE] > 0, state[active, _MEAN], means)
+        centered = bounded - pivots[segments]
+        update[active, _MEAN] = means
+        update[active, _VARIANCE] = sum_by_segment(curvatures * centered**2)[active] / evidence
+
+        # RunningMean moves a value by this share of the way to the pushed target.
+        shares = evidence / (state[active, _EVIDENCE] + evidence + _PRIOR)
+
+        def set_targets(column: int, gradients: F64, least: float, most: float) -> None:
+            current = state[active, column]
+            moves = np.clip(shares * gradients / evidence, -_LARGEST_MOVE, _LARGEST_MOVE)
+            wanted = np.clip(current + moves, least, most)
+            update[active, column] = current + (wanted - current) / shares
+
+        variances = np.maximum(state[active, _VARIANCE], _LEAST_VARIANCE)
+        slope_gradients = sum_by_segment(residuals * centered)[active] / variances
+        set_targets(_OFFSET, sum_by_segment(residuals)[active], -LARGEST_LOGIT, LARGEST_LOGIT)
+        set_targets(_SLOPE, slope_gradients, _LEAST_SLOPE, _LARGEST_SLOPE)
+
+        # This is the log loss that calibration adds. Heavy weights count only by their effective sample size.
+        added_losses = np.logaddexp(0, calibrated) - np.logaddexp(0, logits)
+        added_losses -= batch.labels * (calibrated - logits)
         unit = max(float(weights @ weights / (weights.sum() or 1)), 1.0)
-        is_losing = sum_by_segment(weights * losses) > unit * _LARGEST_LOSS
-        found[is_losing, _KNOWN] += known[is_losing, _KNOWN] + _PRIOR
-        found[is_losing, _OFFSET] = found[is_losing, _SLOPE] = 0
-        return found
+        is_losing = sum_by_segment(weights * added_losses) > unit * _LARGEST_LOSS
+
+        # A target of 0 with as much evidence as the segment has so far halves its correction.
+        update[is_losing, _EVIDENCE] += state[is_losing, _EVIDENCE] + _PRIOR
+        update[is_losing, _OFFSET] = 0
+        update[is_losing, _SLOPE] = 0
+        return update
 
 
 class CalibrationStage(OutputStage):
@@ -178,15 +184,18 @@ class CalibrationStage(OutputStage):
         return {self.variable: self._scaling.dense_shape()}
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
-        known = given.dense[self.variable]
+        state = given.dense[self.variable]
         # Requests reuse the coefficients of a model version, whose arrays are immutable.
-        if self._last is None or self._last[0] is not known or not isinstance(given, Candidates):
-            self._last = known, self._scaling.coefficients(known)
-        (factors, offsets), segments = self._last[1], self._scaling.segment_indices(given)
+        if self._last is None or self._last[0] is not state or not isinstance(given, Candidates):
+            self._last = state, self._scaling.coefficients(state)
+        factors, offsets = self._last[1]
+        segments = self._scaling.segment_indices(given)
+
+        # Training logits lack the correction for negative sampling, which the scaling expects.
         lacks_shift = self._shift and given.has_labels
-        found: F32 = (logits + self._shift if lacks_shift else logits) * factors[segments]
-        found += offsets[segments]
-        return found - self._shift if lacks_shift else found
+        calibrated: F32 = (logits + self._shift if lacks_shift else logits) * factors[segments]
+        calibrated += offsets[segments]
+        return calibrated - self._shift if lacks_shift else calibrated
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         return {self.variable: self._scaling.batch_update(batch, logits, dense[self.variable])}
@@ -198,9 +207,10 @@ class CalibrationStage(OutputStage):
         if not scaling.fids:
             return logits.scaled(factors[0], offsets[0])
         fids = logits.graph.add_input(f"fids:{scaling.feature}", np.int64).expand_dims(1)
-        own = fids.apply("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).to_float()
+        one_hot = fids.apply("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).to_float()
+        # An ID without its own segment has a row of zeros, and gets the values of segment 0.
         factor, offset = (
-            own @ (values[1:, None] - values[0]) + values[0] for values in (factors, offsets)
+            one_hot @ (values[1:, None] - values[0]) + values[0] for values in (factors, offsets)
         )
         return logits.scaled(factor, offset)
 

@@ -48,13 +48,17 @@ STACKING = "stacking"
 # The cost of the regression grows with the square of its terms. Further statistics have only stumps.
 _MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
-_PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
+_PER_TERM = 4 / 3
+_FEWEST_STUMPS = 32
+_MOST_STUMPS = 128
 # Fitting this many examples per second of event time takes a few percent of a core.
 _FITTED_PER_S = 25_000
 # A batch of up to this size may be one slate, and so does not show the stream's rate.
 _LARGEST_BURST = 512
 # A batch of this size costs a shard little beyond its fixed cost, so a slow stream is not sampled.
 _SMALLEST_SAMPLE = 64
+# The rate of a stream is measured over this many parts of a batch.
+_TIMED_PARTS = 7
 
 
 @dataclass(frozen=True)
@@ -94,13 +98,15 @@ class Stacking:
             return statistic.name in self.required
         if statistic.measure == "mean" or self.keeps_all_model_inputs:
             return True
-        if self.has_layers and self.is_legacy and self.statistics.has_slate_statistics:
+        if not self.has_layers:
+            return False
+        if self.is_legacy and self.statistics.has_slate_statistics:
             return True
-        longest = self.statistics.windows_s[-1]
-        chosen = (statistic.measure, statistic.window_s) == ("rate", longest)
-        return self.has_layers and (
-            chosen or (statistic.measure, statistic.outcome) == ("since", VIEW)
-        )
+
+        longest_s = self.statistics.windows_s[-1]
+        is_longest_rate = statistic.measure == "rate" and statistic.window_s == longest_s
+        is_time_since_view = statistic.measure == "since" and statistic.outcome == VIEW
+        return is_longest_rate or is_time_since_view
 
     @cached_property
     def inner_model_layout(self) -> FeatureLayout:
@@ -124,15 +130,16 @@ class Stacking:
     def linear_inputs(self) -> list[str]:
         """The inputs whose linear weights the regression learns."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
-        found = [
+        linear = [
             statistic
             for statistic in self._input_statistics
             if statistic.measure not in ("mean", "age")
         ]
         # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
-        found.sort(key=lambda statistic: (statistic.measure == "count", -statistic.window_s))
-        found = found[: None if self.is_legacy else _MOST_LINEAR]
-        return [*self._pair_count_names, *(statistic.name for statistic in found)]
+        linear.sort(key=lambda statistic: (statistic.measure == "count", -statistic.window_s))
+        if not self.is_legacy:
+            linear = linear[:_MOST_LINEAR]
+        return [*self._pair_count_names, *(statistic.name for statistic in linear)]
 
 
 class StatisticsFilter(InputStage):
@@ -174,11 +181,11 @@ class StackingStage(OutputStage):
         self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        names = [self.layout.numbers[at] for at in self._columns]
-        linear, slopes = (
-            tuple(np.flatnonzero(np.isin(names, chosen)).tolist())
-            for chosen in ([*self._stacking.linear_inputs, *self._slopes], self._slopes)
-        )
+        names = [self.layout.numbers[column] for column in self._columns]
+        is_linear = np.isin(names, [*self._stacking.linear_inputs, *self._slopes])
+        linear = tuple(np.flatnonzero(is_linear).tolist())
+        slopes = tuple(np.flatnonzero(np.isin(names, self._slopes)).tolist())
+
         stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
         optimizer = StackedRegression(
             len(names), linear, stumps, self._link, slopes, is_eager=bool(self.layout.paired)
@@ -191,17 +198,19 @@ class StackingStage(OutputStage):
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         is_shifted = self._shift and not given.has_labels
         numbers = self._prepare_inputs(given.numbers, given.dense)
-        found: F32 = logits - self._shift if is_shifted else logits.copy()
+        corrected: F32 = logits - self._shift if is_shifted else logits.copy()
         add = terms.add_terms_holding_gil if numbers.size <= BRIEF else add_terms_to_logits
-        add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
-        return found + self._shift if is_shifted else found
+        add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], corrected)
+        return corrected + self._shift if is_shifted else corrected
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         numbers = batch.dense
         labels = batch.labels
         weights = batch.weights
-        if (share := self._sample_share(batch, dense[self.variable])) < 1:
+
+        share = self._sample_share(batch, dense[self.variable])
+        if share < 1:
             from trilith.ps.optimizers.sampling import sample_by_error
 
             loss = LinkLoss(
@@ -214,7 +223,8 @@ class StackingStage(OutputStage):
             numbers = numbers[rows]
             logits = logits[rows]
             labels = labels[rows]
-            weights = -counts
+            weights = -counts  # negative weights mark a sample; see LinkLoss
+
         numbers = self._prepare_inputs(numbers, dense)
         return {self.variable: pack_examples(numbers, self._columns, logits, labels, weights)}
 
@@ -222,16 +232,19 @@ class StackingStage(OutputStage):
         """Return the share of a batch to fit (docs/design/optimizers.md#sampling)."""
         if batch.size <= _SMALLEST_SAMPLE:
             return 1.0
+
         share = self.stream_share
         if batch.size > _LARGEST_BURST:
-            # The median duration of a seventh of the batch ignores late events and pauses.
-            step = (batch.size - 1) // 7
-            times_us = sorted(batch.event_ts_us[::step].tolist())
-            span_us = sorted(end - begin for begin, end in pairwise(times_us))[3]
-            if span_us:  # equal times may be coarse or missing
-                share *= min(_FITTED_PER_S * span_us / 1e6 / step, 1)
+            # The median duration of the batch's parts ignores late events and pauses.
+            part_size = (batch.size - 1) // _TIMED_PARTS
+            times_us = sorted(batch.event_ts_us[::part_size].tolist())
+            durations_us = sorted(end - begin for begin, end in pairwise(times_us))
+            median_us = durations_us[_TIMED_PARTS // 2]
+            if median_us:  # equal times may be coarse or missing
+                share *= min(_FITTED_PER_S * median_us / 1e6 / part_size, 1)
         if share == 1:
             return share
+
         least = least_sample_share(variable, len(self._columns))
         return max(share, least, _SMALLEST_SAMPLE / batch.size)
 
@@ -239,29 +252,34 @@ class StackingStage(OutputStage):
         return numbers
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
-        known = given.dense[self.variable]
-        first = terms.INPUTS + len(self._columns)
-        (intercept, *_), (slope, center, *_) = known[: terms.INPUTS]
+        # The variable has a row for the intercept, for the core's logit, for each input and for each stump.
+        variable = given.dense[self.variable]
+        first_stump = terms.INPUTS + len(self._columns)
+        intercept_row, logit_row = variable[: terms.INPUTS]
+        input_rows = variable[terms.INPUTS : first_stump]
+        stump_rows = variable[first_stump:]
+
         bounded = (logits - self._shift).apply("Clip", -terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
-        found: Value = logits + (bounded - center).scaled(slope, intercept)
-        plain = given.numbers.apply("Gather", self._columns, axis=1)
-        used = np.maximum(known[first:, terms.INPUT].astype(np.int64) - terms.INPUTS, 0)
-        split = plain.apply("Gather", used, axis=1)
-        for raw, values, rows in (
-            (
-                plain,
-                plain.apply("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT),
-                known[terms.INPUTS : first],
-            ),
-            (
-                split,
-                split.apply("Greater", known[first:, terms.THRESHOLD]).to_float(),
-                known[first:],
-            ),
-        ):
-            centered = raw.apply("IsNaN").apply("Where", 0.0, values - rows[:, terms.MEAN])
-            found += centered @ rows[:, terms.WEIGHT, None]
-        return found
+        centered = bounded - logit_row[terms.MEAN]
+        corrected: Value = logits + centered.scaled(
+            logit_row[terms.WEIGHT], intercept_row[terms.WEIGHT]
+        )
+
+        inputs = given.numbers.apply("Gather", self._columns, axis=1)
+        stump_columns = np.maximum(stump_rows[:, terms.INPUT].astype(np.int64) - terms.INPUTS, 0)
+        stump_inputs = inputs.apply("Gather", stump_columns, axis=1)
+        clipped = inputs.apply("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT)
+        is_above = stump_inputs.apply("Greater", stump_rows[:, terms.THRESHOLD]).to_float()
+
+        corrected += _sum_onnx_terms(inputs, clipped, input_rows)
+        corrected += _sum_onnx_terms(stump_inputs, is_above, stump_rows)
+        return corrected
+
+
+def _sum_onnx_terms(raw: Value, values: Value, rows: F32) -> Value:
+    """Return the sum of weight * (value - mean) over some terms. A term whose `raw` input is NaN adds nothing."""
+    centered = raw.apply("IsNaN").apply("Where", 0.0, values - rows[:, terms.MEAN])
+    return centered @ rows[:, terms.WEIGHT, None]
 
 
 class NumericStackingStage(StackingStage):
@@ -273,9 +291,9 @@ class NumericStackingStage(StackingStage):
         self._link = spec.loss.link
         # The regression also fits the slopes of the numbers. Otherwise, it would make up for a core that is still
         # learning them, and overshoot once the core has.
-        given = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
+        uncounted = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
         self._slopes = tuple(
-            name for name in self._stacking.inner_model_layout.normalised if name in given
+            name for name in self._stacking.inner_model_layout.normalised if name in uncounted
         )
         # The rows of the quantiles are those of the core's inputs.
         scaled = self._stacking.inner_model_layout.normalised
@@ -288,14 +306,14 @@ class NumericStackingStage(StackingStage):
     def _prepare_inputs(self, numbers: F32, dense: Mapping[str, F32]) -> F32:
         return self._normaliser.apply(numbers, dense, None)
 
-    def _logits_to_scores(self, logits: F32, known: F32) -> F32:
-        base = np.float32(self._loss.base_logit(known.item(1)))
-        return (logits - base) / np.float32(self._loss.logit_per_unit_score(known) or np.inf)
+    def _logits_to_scores(self, logits: F32, label_stats: F32) -> F32:
+        base = np.float32(self._loss.base_logit(label_stats.item(1)))
+        return (logits - base) / np.float32(self._loss.logit_per_unit_score(label_stats) or np.inf)
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
-        known = given.dense[self._loss.variable]
-        scores = self._logits_to_scores(logits, known)
-        unit = np.float32(self._loss.logit_per_unit_score(known))
+        label_stats = given.dense[self._loss.variable]
+        scores = self._logits_to_scores(logits, label_stats)
+        unit = np.float32(self._loss.logit_per_unit_score(label_stats))
         corrected: F32 = logits + unit * (super().apply(scores, given) - scores)
         if limits := self._logit_limits(given.dense):
             np.minimum(np.maximum(corrected, limits[0], out=corrected), limits[1], out=corrected)
@@ -303,9 +321,8 @@ class NumericStackingStage(StackingStage):
 
     def _logit_limits(self, dense: Mapping[str, F32]) -> list[float] | None:
         """Return the smallest and the largest logit, if any. A model never predicts an outlier of its labels."""
-        if not dense[self.variable].item(
-            INFLUENCE
-        ):  # an earlier release's store predicts as before
+        is_from_earlier_release = not dense[self.variable].item(INFLUENCE)
+        if is_from_earlier_release:  # its store must predict as before
             return None
         limits = prediction_range(dense[extremes_variable_name()], self._loss)
         return [self._loss.base_logit(limit) for limit in limits] if limits else None
@@ -313,22 +330,23 @@ class NumericStackingStage(StackingStage):
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         # Statistics that include the batch bound its relative labels, even if all earlier labels were equal.
-        known = self._loss.updated_stats(batch.labels, dense[self._loss.variable])
-        scores = self._logits_to_scores(logits, known)
-        labels = self._loss.normalize_labels(batch.labels, known)
+        label_stats = self._loss.updated_stats(batch.labels, dense[self._loss.variable])
+        scores = self._logits_to_scores(logits, label_stats)
+        labels = self._loss.normalize_labels(batch.labels, label_stats)
         scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
+
         # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
         excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
         if self._link == "identity":
             labels -= excess
-        elif not known[1]:  # all labels so far are 0, so each equals the mean
+        elif not label_stats[1]:  # all labels so far are 0, so each equals the mean
             labels += 1
         return super().update(scores, replace(batch, labels=labels), dense)
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
-        known = given.dense[self._loss.variable]
-        base = self._loss.base_logit(known.item(1))
-        unit = self._loss.logit_per_unit_score(known)
+        label_stats = given.dense[self._loss.variable]
+        base = self._loss.base_logit(label_stats.item(1))
+        unit = self._loss.logit_per_unit_score(label_stats)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
         given = given._replace(numbers=self._normaliser.to_onnx(given.numbers, given.dense))
         corrected = super().to_onnx(scores, given).scaled(unit, base)

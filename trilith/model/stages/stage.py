@@ -51,7 +51,9 @@ class PipelineStage:
     name: str
 
     def __init__(self, spec: PipelineSpec) -> None:
-        self.layout, self.variable, self._shift = spec.layout, self.name, np.float32(spec.shift)
+        self.layout = spec.layout
+        self.variable = self.name
+        self._shift = np.float32(spec.shift)
 
     @classmethod
     def is_used(cls, spec: PipelineSpec) -> bool:
@@ -141,17 +143,19 @@ class LabelStage(OutputStage):
         self._stage.set_stream_share(share)
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
-        found = logits.copy()
-        found[:, self._label_index] = self._stage.apply(logits[:, self._label_index], given)
-        return found
+        corrected = logits.copy()
+        corrected[:, self._label_index] = self._stage.apply(logits[:, self._label_index], given)
+        return corrected
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
         rows = np.flatnonzero(~np.isnan(batch.labels[:, self._label_index]))
-        own = replace(batch, labels=batch.labels[:, self._label_index])
+        labeled = replace(batch, labels=batch.labels[:, self._label_index])
         if len(rows) < batch.size:
-            own = select_rows(own, rows)
-        return self._stage.update(logits[rows, self._label_index], own, dense) if len(rows) else {}
+            labeled = select_rows(labeled, rows)
+        return (
+            self._stage.update(logits[rows, self._label_index], labeled, dense) if len(rows) else {}
+        )
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         columns = [logits.columns(at, at + 1) for at in range(self._width)]

@@ -72,6 +72,7 @@ class BaseModelStage(OffsetStage):
         self._current_base: FrozenBase | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
+        # The variable holds a count, and the three words of the number.
         return {BASE: DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))}
 
     def offsets(self, batch: Batch, dense: Mapping[str, F32]) -> F32:
@@ -107,11 +108,11 @@ class BaseModelStage(OffsetStage):
 
 def base_number_update(number: int) -> F32:
     """Return the update that sets the dense variable `base` to a base model number."""
-    words = [number >> shift & _WORD for shift in (2 * _WORD_BITS, _WORD_BITS, 0)]
+    words = [(number >> shift) & _WORD for shift in (2 * _WORD_BITS, _WORD_BITS, 0)]
     return np.array([_REPLACES, *words], np.float32)
 
 
 def base_model_number(variable: F32) -> int:
     """Return the base model number stored in the variable, or 0 if there is none yet."""
     first, second, third = (int(word) for word in variable[1:].tolist())
-    return first << 2 * _WORD_BITS | second << _WORD_BITS | third
+    return (first << (2 * _WORD_BITS)) | (second << _WORD_BITS) | third
