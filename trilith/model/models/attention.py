@@ -46,13 +46,13 @@ class AttentionPooling:
 
     def forward(self, inputs: Inputs, rows: F32) -> None:
         weight, places, out = self._flat_variables(inputs.dense)
-        own = self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1)
+        scratch = self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1)
         attend(
             *self._kernel_args(inputs),
             weight,
             places,
             out,
-            own,
+            scratch,
             *self._activations(inputs),
             rows.reshape(-1),
         )
@@ -76,13 +76,13 @@ class AttentionPooling:
     def to_onnx(self, given: GraphInputs) -> Value:
         weight, places, out = (given.dense[name] for name in self._variables)
         padded = given.lists[self.name]
-        h = padded.rows.columns(self._lead, self._width)
-        q = given.rows[self._target].columns(self._lead, self._width).expand_dims(1)
+        history = padded.rows.columns(self._lead, self._width)
+        query = given.rows[self._target].columns(self._lead, self._width).expand_dims(1)
         by_place = places[np.minimum(np.arange(self._field.longest or 0), PLACES - 1)]
-        units: Value = (h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + by_place).apply(
-            "Relu"
-        )
-        return ((units @ out[:, None] + padded.mean_pooling_weight.expand_dims(1)) * h).sum(1)
+        sums = history @ weight[0] + (history * query) @ weight[1] + query @ weight[2] + by_place
+        units: Value = sums.apply("Relu")
+        attention = units @ out[:, None] + padded.mean_pooling_weight.expand_dims(1)
+        return (attention * history).sum(1)
 
     def _kernel_args(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
         rows = as_kernel_input(inputs.rows[self._field.table]).reshape(-1)

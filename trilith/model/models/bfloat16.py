@@ -49,10 +49,13 @@ class Bfloat16Products(LayerProducts):
             self._multiply(dout, weight, dx, transposes=True)
 
     def weight_gradient(self, x: F32, dout: F32) -> F32:
-        (n, k), m = x.shape, dout.shape[1]
+        n, k = x.shape
+        m = dout.shape[1]
         if _is_small_matmul(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
             return super().weight_gradient(x, dout)
+
         out = np.empty((k, m), np.float32)
+        # The kernels pack two bfloat16 values into each word, which halves the depth of their buffers.
         depth = BLOCK // 2 + 1
         scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
         sum_outer_products(
@@ -66,9 +69,13 @@ class Bfloat16Products(LayerProducts):
         return out
 
     def _multiply(self, x: F32, weight: F32, out: F32, *, transposes: bool) -> None:
-        (n, k), m = x.shape, weight.shape[not transposes]
-        if weight.size != k * m or len(out) != n or out.shape[1] < m or not out.flags.carray:
+        """Write x @ weight, or x @ weight.T, to the first columns of `out`."""
+        n, k = x.shape
+        m = weight.shape[0] if transposes else weight.shape[1]
+        fits = weight.size == k * m and len(out) == n and out.shape[1] >= m
+        if not (fits and out.flags.carray):
             raise ValueError(f"cannot multiply {x.shape} and {weight.shape} into {out.shape}")
+
         depth = (k + 1) // 2
         left, panels = self._buffers(depth * ROWS, depth * (m + COLUMNS))
         flat = out.reshape(-1)
@@ -84,7 +91,7 @@ class Bfloat16Products(LayerProducts):
         )
 
     def _buffers(self, *sizes: int) -> list[F32]:
-        return [self._scratch.matrix(str(at), 1, size)[0] for at, size in enumerate(sizes)]
+        return [self._scratch.matrix(str(index), 1, size)[0] for index, size in enumerate(sizes)]
 
 
 def _is_small_matmul(n: int, k: int, m: int) -> bool:
@@ -127,18 +134,22 @@ def _passes_self_test() -> bool:
     """Compare the products with float32 on small integers, for which both are exact. Warn if they differ."""
     rng = np.random.default_rng(0)
     products = Bfloat16Products(is_native=has_avx512_bf16())
+
+    # These sizes are no multiples of a block or tile, so that the edges are tested too.
     n = BLOCK + 3
     k = 77
     m = 69
     x, weight, dout = (
         rng.integers(-9, 10, shape).astype(np.float32) for shape in ((n, k), (k, m), (n, m))
     )
+
     out = np.empty_like(dout)
     dx = np.empty_like(x)
     products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
-    found = out, dx, products.weight_gradient(x, dout)
-    if all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout))):
+
+    results = out, dx, products.weight_gradient(x, dout)
+    if all(map(np.array_equal, results, (x @ weight, dout @ weight.T, x.T @ dout))):
         logger.info("the layers train with bfloat16 matrix products")
         return True
     logger.warning(

@@ -61,7 +61,9 @@ class CrossNet:
 
     def forward(self, x0: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, D]) in scratch memory. x0 must not change before backward()."""
-        self._inputs, dense, products = [x0], inputs.dense, inputs.products
+        self._inputs = [x0]
+        dense = inputs.dense
+        products = inputs.products
         for i in range(self._layers):
             x = self._inputs[-1]
             z = self._scratch_matrix(i, "z", x)
@@ -71,6 +73,7 @@ class CrossNet:
                 low = self._low_rank_scratch(i, "low", x)
                 products.forward(x, dense[self._variable_name(i, "v")], low)
                 products.forward(low, dense[self._variable_name(i, "u")], z)
+
             out = self._scratch_matrix(i, "out", x)
             cross_layer(x0, x, z, dense[self._variable_name(i, "bias")], out)
             self._inputs.append(out)
@@ -93,26 +96,30 @@ class CrossNet:
         x0 = self._inputs[0]
         dense = inputs.dense
         products = inputs.products
+
         dx0 = self._scratch.matrix(f"{self._name}.dx0", *x0.shape)
         dx0.fill(0)
         dz = self._scratch.matrix(f"{self._name}.dz", *x0.shape)
-        through = self._scratch.matrix(f"{self._name}.through", *x0.shape)
+        dx = self._scratch.matrix(f"{self._name}.through", *x0.shape)
+
         for i in reversed(range(self._layers)):
             x = self._inputs[i]
             dbias = np.empty(self._width, np.float32)
             cross_layer_gradient(x0, self._scratch_matrix(i, "z", x), dout, dx0, dz, dbias)
             grads[self._variable_name(i, "bias")] = dbias
+
             if self._rank is None:
                 grads[self._variable_name(i, "weight")] = products.weight_gradient(x, dz)
-                products.input_gradient(dz, dense[self._variable_name(i, "weight")], through)
+                products.input_gradient(dz, dense[self._variable_name(i, "weight")], dx)
             else:
                 low = self._low_rank_scratch(i, "low", x)
                 dlow = self._low_rank_scratch(0, "dlow", x)
                 grads[self._variable_name(i, "u")] = products.weight_gradient(low, dz)
                 products.input_gradient(dz, dense[self._variable_name(i, "u")], dlow)
                 grads[self._variable_name(i, "v")] = products.weight_gradient(x, dlow)
-                products.input_gradient(dlow, dense[self._variable_name(i, "v")], through)
-            dout += through
+                products.input_gradient(dlow, dense[self._variable_name(i, "v")], dx)
+            dout += dx
+
         dx0 += dout
         return dx0
 

@@ -65,6 +65,7 @@ class Dcn:
         self._embedding = Embedding(layout, dim, lead=False)
         self._width = self._embedding.width + layout.dense_width
         self._parallel = structure == "parallel"
+
         self._scratch = Scratch()
         self._parts = layout.input_widths(dim)
         self._cross = CrossNet("cross", self._parts, cross_layers, rank, self._scratch)
@@ -93,6 +94,7 @@ class Dcn:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
         self._embedding.forward(inputs, logits, x0)
         x0[:, self._embedding.width :] = inputs.batch.dense
+
         crossed = self._cross.forward(x0, inputs)
         deep = self._mlp.forward(x0 if self._parallel else crossed, inputs)
         logits += deep @ inputs.dense[_OUT_DEEP]
@@ -117,6 +119,7 @@ class Dcn:
         ddeep = self._scratch.matrix("ddeep", *deep.shape)
         np.multiply(dlogits[:, None], inputs.dense[_OUT_DEEP], out=ddeep)
         dx = self._mlp.backward(ddeep, inputs, summed)
+
         if self._parallel:
             summed[_OUT_CROSS] = dlogits @ crossed
             dcrossed = self._scratch.matrix("dcrossed", *crossed.shape)
@@ -124,6 +127,7 @@ class Dcn:
             dx += self._cross.backward(dcrossed, inputs, summed)
         else:
             dx = self._cross.backward(dx, inputs, summed)
+
         rows = self._embedding.backward(inputs, dlogits, dx)
         mean = np.float32(1.0 / max(len(dlogits), 1))
         for name, grad in summed.items():

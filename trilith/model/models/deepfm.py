@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -38,6 +38,15 @@ _OUT = "mlp.out.weight"
 _MOST_ORDERS = 64
 
 
+class _Activations(NamedTuple):
+    """The results of a forward pass that the backward pass needs."""
+
+    columns: I64  # each field's column in x, or -1
+    x: F32  # the MLP's input
+    sums: F32  # each example's sum of embeddings
+    h: F32  # the MLP's output
+
+
 class DeepFm:
     """The DeepFM model: logit = FM + w . MLP([embeddings | dense inputs]).
 
@@ -56,7 +65,7 @@ class DeepFm:
         self._scratch = Scratch()
         self._product = SharedProduct(layout, dim, 1, self._scratch)
         self._mlp = Mlp("mlp", layout.input_widths(dim), hidden, self._scratch, self._product)
-        self._pending: SavedForward[tuple[I64, F32, F32, F32]] = SavedForward()
+        self._pending: SavedForward[_Activations] = SavedForward()
         self._packed = self._mlp.to_packed(_OUT)
         # For each order of fields seen in requests, the row of the MLP's first weight matrix that each input uses.
         self._input_mappings: dict[bytes, I64] = {}
@@ -79,39 +88,46 @@ class DeepFm:
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
         sums = self._embedding.forward_pairs(inputs, logits, x, columns)
         x[:, x.shape[1] - self._layout.dense_width :] = inputs.batch.dense
+
         h = self._mlp.forward(x, inputs)
         deep = h @ inputs.dense[_OUT]
         logits += deep
-        self._pending.put(inputs, (columns, x, sums, h))
+        self._pending.put(inputs, _Activations(columns, x, sums, h))
         return LayeredOutputs(logits, deep, inputs.batch.dense)
 
     def forward_candidates(self, candidates: Candidates) -> F32:
         n = candidates.size
         dim = self._dim
         shared = candidates.shared
-        vectors = (len(self._layout.fields) - shared) * dim
+        embedding_width = (len(self._layout.fields) - shared) * dim
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
-        of_all = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)
-        x = self._packed.input_buffer(n, vectors + self._layout.dense_width)
-        self._embedding.add_candidate_logits(candidates, logits, of_all, x)
-        x[:n, vectors:] = candidates.numbers
+
+        shared_inputs = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)
+        x = self._packed.input_buffer(n, embedding_width + self._layout.dense_width)
+        self._embedding.add_candidate_logits(candidates, logits, shared_inputs, x)
+        x[:n, embedding_width:] = candidates.numbers
+
         self._packed.add(
-            of_all, x, self._weight_rows_for_order(candidates.order), candidates.dense, logits
+            shared_inputs,
+            x,
+            self._weight_rows_for_order(candidates.order),
+            candidates.dense,
+            logits,
         )
         return logits
 
     def _weight_rows_for_order(self, order: I64) -> I64:
         key = order.tobytes()
-        found = self._input_mappings.get(key)
-        if found is None:
+        rows = self._input_mappings.get(key)
+        if rows is None:
             if len(self._input_mappings) >= _MOST_ORDERS:
                 self._input_mappings.clear()
             vectors = (order[:, None] * self._dim + np.arange(self._dim)).reshape(-1)
             numbers = len(vectors) + np.arange(self._layout.dense_width)
-            found = self._input_mappings[key] = self._packed.weight_rows(
+            rows = self._input_mappings[key] = self._packed.weight_rows(
                 np.concatenate([vectors, numbers])
             )
-        return found
+        return rows
 
     def to_onnx(self, given: GraphInputs) -> Value:
         rows = given.stack_fields(self._layout)

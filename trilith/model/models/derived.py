@@ -69,8 +69,8 @@ class Projection:
         return {self._variable: inputs.batch.dense[:, self._columns].T @ drows[:, self._lead :]}
 
     def to_onnx(self, given: GraphInputs) -> Value:
-        own = given.numbers.columns(self._columns.start, self._columns.stop)
-        return own @ given.dense[self._variable]
+        vectors = given.numbers.columns(self._columns.start, self._columns.stop)
+        return vectors @ given.dense[self._variable]
 
 
 def projection_variable_name(feature: str) -> str:
@@ -87,25 +87,29 @@ class DerivedModel:
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
         # Attention keeps the size of its embeddings, so each table with its own size needs a derived one.
-        own_tables = {table: f"{_TABLE}:{table}" for table, _ in layout.table_dims}
-        dims = (*layout.table_dims, *((own_tables[table], dim) for table, dim in layout.table_dims))
+        derived_tables = {table: f"{_TABLE}:{table}" for table, _ in layout.table_dims}
+        dims = (
+            *layout.table_dims,
+            *((derived_tables[table], dim) for table, dim in layout.table_dims),
+        )
         fields = [
-            FidField(f.name, 0, own_tables.get(f.table, _TABLE)) if f.uses_attention else f
+            FidField(f.name, 0, derived_tables.get(f.table, _TABLE)) if f.uses_attention else f
             for f in layout.fields
         ]
         fields += [FidField(_projected_field_name(name), 0, _TABLE) for name in layout.vectors]
         self.inner = build(replace(layout, fields=tuple(fields), table_dims=dims))
+
         width = self.row_width
         lead = self.leading_zeros
         self._widths = {_TABLE: width} | {table: lead + dim for table, dim in dims}
-        self._derivations: list[DerivedFieldLayer] = [
-            *(
-                AttentionPooling(field, self._widths.get(field.table, width), lead)
-                for field in layout.fields
-                if field.uses_attention
-            ),
-            *(Projection(name, layout.dense_slices[name], width, lead) for name in layout.vectors),
-        ]
+        self._derivations: list[DerivedFieldLayer] = []
+        for field in layout.fields:
+            if field.uses_attention:
+                field_width = self._widths.get(field.table, width)
+                self._derivations.append(AttentionPooling(field, field_width, lead))
+        for name in layout.vectors:
+            self._derivations.append(Projection(name, layout.dense_slices[name], width, lead))
+
         tables = {field.name: field.table for field in fields}
         self._by_table: dict[str, list[DerivedFieldLayer]] = {}
         for derivation in self._derivations:
@@ -151,23 +155,23 @@ class DerivedModel:
             rows = np.zeros((len(derivations), n, self._widths[table]), np.float32)
             indexes = np.arange(len(derivations) * n)
             inverse = {}
-            for at, derivation in enumerate(derivations):
-                derivation.forward(inputs, rows[at])
-                inverse[derivation.name] = indexes[at * n : (at + 1) * n]
+            for index, derivation in enumerate(derivations):
+                derivation.forward(inputs, rows[index])
+                inverse[derivation.name] = indexes[index * n : (index + 1) * n]
             counts = np.ones(len(indexes), np.uint32)
             lookups[table] = Lookup(indexes.view(np.uint64), counts, inverse, indexes)
             tables[table] = rows.reshape(-1, self._widths[table])
         return Inputs(inputs.batch, lookups, tables, inputs.dense, inputs.products)
 
-    def _backpropagate_derived(self, inputs: Inputs, found: Gradients) -> Gradients:
+    def _backpropagate_derived(self, inputs: Inputs, gradients: Gradients) -> Gradients:
         """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
-        tables = dict(found.rows)
-        dense = dict(found.dense)
+        tables = dict(gradients.rows)
+        dense = dict(gradients.dense)
         n = inputs.batch.size
         for table, derivations in self._by_table.items():
             drows = tables.pop(table).reshape(len(derivations), n, self._widths[table])
-            for derivation, own in zip(derivations, drows, strict=True):
-                summed = derivation.backward(inputs, own, tables)
+            for derivation, field_drows in zip(derivations, drows, strict=True):
+                summed = derivation.backward(inputs, field_drows, tables)
                 dense |= {name: grad / np.float32(max(n, 1)) for name, grad in summed.items()}
         return Gradients(tables, dense)
 
@@ -184,34 +188,42 @@ class DerivedLayers(DerivedModel):
         self._dim = self.row_width - 1
         plain = tuple(field for field in layout.fields if not field.uses_attention)
         self._plain = Embedding(replace(layout, fields=plain), self._dim, lead=True)
-        self._all_at_once = np.zeros(len(plain), np.int64)
+        # All plain fields get the same gradient, so each reads it from column 0.
+        self._gradient_columns = np.zeros(len(plain), np.int64)
         self._saved_pairs: SavedForward[tuple[F32, F32]] = SavedForward()
 
     def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
-        inputs, n = self._add_derived_embeddings(inputs), inputs.batch.size
+        n = inputs.batch.size
+        inputs = self._add_derived_embeddings(inputs)
         if self._layered is None:
-            found = LayeredOutputs(
+            outputs = LayeredOutputs(
                 self.inner.forward(inputs), np.zeros(n, np.float32), inputs.batch.dense
             )
         else:
-            found = self._layered.forward_with_dense_part(inputs)
+            outputs = self._layered.forward_with_dense_part(inputs)
+
         plain = np.empty((n, self._plain.width), np.float32)
         self._plain.forward(inputs, np.zeros(n, np.float32), plain)
-        others = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))
+        plain_sum = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))
+
+        # Multiply each derived vector with all other fields. A pair of two derived ones occurs twice, hence the half.
         vectors = inputs.rows[_TABLE].reshape(-1, n, self.row_width)[:, :, 1:]
-        derived = vectors.sum(axis=0)
-        beside = derived - vectors
-        pairs = np.einsum("fnd,fnd->n", vectors, others + np.float32(0.5) * beside)
-        self._saved_pairs.put(inputs, (derived, others + beside))
-        return found._replace(layers=found.layers + pairs)
+        derived_sum = vectors.sum(axis=0)
+        other_derived = derived_sum - vectors
+        pairs = np.einsum("fnd,fnd->n", vectors, plain_sum + np.float32(0.5) * other_derived)
+        self._saved_pairs.put(inputs, (derived_sum, plain_sum + other_derived))
+        return outputs._replace(layers=outputs.layers + pairs)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        inputs, (derived, partners) = self._saved_pairs.take()
-        by = dlogits[:, None]
-        rows = self._plain.backward(inputs, np.zeros_like(dlogits), by * derived, self._all_at_once)
-        rows[_TABLE][:, 1:] = (by * partners).reshape(-1, self._dim)
+        inputs, (derived_sum, partners) = self._saved_pairs.take()
+        errors = dlogits[:, None]
+        rows = self._plain.backward(
+            inputs, np.zeros_like(dlogits), errors * derived_sum, self._gradient_columns
+        )
+        rows[_TABLE][:, 1:] = (errors * partners).reshape(-1, self._dim)
+
         if self._layered is None:
             return self._backpropagate_derived(inputs, Gradients(rows, {}))
-        found = self._layered.backward_layers(dlogits)
-        rows = {table: own + found.rows[table] for table, own in rows.items()}
-        return self._backpropagate_derived(inputs, Gradients(rows, found.dense))
+        layer_gradients = self._layered.backward_layers(dlogits)
+        rows = {table: grads + layer_gradients.rows[table] for table, grads in rows.items()}
+        return self._backpropagate_derived(inputs, Gradients(rows, layer_gradients.dense))

@@ -27,6 +27,13 @@ class FieldGroup(NamedTuple):
     poolings: U8
 
 
+class _ScaledCopies(NamedTuple):
+    """The entries of a weighted list. Kernels know no weights, so each entry gets a scaled copy of its row."""
+
+    rows: I64
+    factors: F32  # [entries, 1]
+
+
 def group_fields(layout: FeatureLayout, *, pooled: bool) -> dict[str, FieldGroup]:
     """Return each table's multi-valued fields if `pooled` is set, and otherwise its single-valued fields."""
     by_table: dict[str, list[int]] = {table: [] for table in layout.tables}
@@ -35,9 +42,11 @@ def group_fields(layout: FeatureLayout, *, pooled: bool) -> dict[str, FieldGroup
             by_table[field.table].append(position)
     return {
         table: FieldGroup(
-            tuple(layout.fields[at].name for at in positions),
+            tuple(layout.fields[index].name for index in positions),
             np.array(positions, np.int64),
-            np.array([POOLING_CODES[layout.fields[at].pooling] for at in positions], np.uint8),
+            np.array(
+                [POOLING_CODES[layout.fields[index].pooling] for index in positions], np.uint8
+            ),
         )
         for table, positions in by_table.items()
         if positions
@@ -60,13 +69,17 @@ class Embedding:
         self.width = int(dims.sum())
         self._columns = dims.cumsum() - dims
         self._fields_by_dim = {dim: np.flatnonzero(dims == dim) for dim in sorted({*dims.tolist()})}
+
         self._single_fields = group_fields(layout, pooled=False)
         self._pooled_fields = group_fields(layout, pooled=True)
         self._weighted = [field for field in layout.fields if field.weighted]
 
     def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
         """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
-        rows = {table: as_kernel_input(found).reshape(-1) for table, found in inputs.rows.items()}
+        rows = {
+            table: as_kernel_input(table_rows).reshape(-1)
+            for table, table_rows in inputs.rows.items()
+        }
         widths = self._widths
         lead = self._lead
         out = x.reshape(-1)
@@ -89,8 +102,10 @@ class Embedding:
         for table, (names, fields, poolings) in self._pooled_fields.items():
             lists, copies = self._list_indices(inputs, table, names)
             rows = as_kernel_input(inputs.rows[table]).reshape(-1)
-            if scaled := [inputs.rows[table].take(at, 0) * factors for at, factors in copies]:
+            if copies:
+                scaled = [inputs.rows[table].take(part.rows, 0) * part.factors for part in copies]
                 rows = np.concatenate([rows, *scaled], axis=None)
+
             gather_pooled(
                 rows,
                 self._widths[table],
@@ -105,19 +120,20 @@ class Embedding:
 
     def _list_indices(
         self, inputs: Inputs, table: str, names: tuple[str, ...]
-    ) -> tuple[tuple[U64, I64, I64, I64], list[tuple[I64, F32]]]:
+    ) -> tuple[tuple[U64, I64, I64, I64], list[_ScaledCopies]]:
         """Return the row indices of a table's lists, and the rows and factors of each weighted list."""
         lists = inputs.lookups[table].packed_inverse(inputs.batch, names)
         copies = []
         if self._weighted:  # their indices refer to scaled copies, which follow the table's rows
             lists = lists.with_fids(lists.fids.copy())
             end = len(inputs.rows[table])
-            for field in (field for field in self._weighted if field.table == table):
-                at = lists[field.name].fids
-                column = inputs.batch.columns[field.name]
-                copies.append((at.astype(np.int64), field.id_factors(column)[:, None]))
-                at[:] = np.arange(end, end + len(at))
-                end += len(at)
+            for field in self._weighted:
+                if field.table == table:
+                    indices = lists[field.name].fids
+                    factors = field.id_factors(inputs.batch.columns[field.name])
+                    copies.append(_ScaledCopies(indices.astype(np.int64), factors[:, None]))
+                    indices[:] = np.arange(end, end + len(indices))
+                    end += len(indices)
         return lists.arrays, copies
 
     def backward(
@@ -137,11 +153,13 @@ class Embedding:
             table: np.zeros((len(lookup.fids), inputs.rows[table].shape[1]), np.float32)
             for table, lookup in inputs.lookups.items()
         }
+
         widths = self._widths
         lead = self._lead
         dvectors = as_kernel_input(dx).reshape(-1)
         columns = self._columns if columns is None else columns
         times = np.float32(scale)
+
         for table, (names, fields, _) in self._single_fields.items():
             inverse = inputs.lookups[table].inverse_index(names)
             out = grads[table].reshape(-1)
@@ -161,19 +179,24 @@ class Embedding:
         """Backpropagate through the pooling of _gather_lists(), and add the row gradients to `grads`."""
         for table, (names, fields, poolings) in self._pooled_fields.items():
             lists, copies = self._list_indices(inputs, table, names)
-            whole = grads[table]
-            (end, width) = grads[table].shape
+            extended = grads[table]
+            end, width = grads[table].shape
             if copies:
-                whole = np.pad(whole, ((0, sum(len(at) for at, _ in copies)), (0, 0)))
-                grads[table] = whole[:end]
+                extended = np.pad(
+                    extended, ((0, sum(len(originals) for originals, _ in copies)), (0, 0))
+                )
+                grads[table] = extended[:end]
+
             lead = self._lead
-            out = whole.reshape(-1)
+            out = extended.reshape(-1)
             scatter_pooled(dlinear, dx, times, *lists, poolings, columns[fields], width, lead, out)
-            for at, factors in copies:
-                scaled = (whole[end : end + len(at)] * factors).reshape(-1)
-                end += len(at)
+
+            # Pass the gradient of each scaled copy on to its original row.
+            for originals, factors in copies:
+                scaled = (extended[end : end + len(originals)] * factors).reshape(-1)
+                end += len(originals)
                 # Without a linear weight, scatter() reads only the length of its first argument.
-                scatter(factors.ravel(), scaled, np.float32(1), _FIRST, at, width, 0, out)
+                scatter(factors.ravel(), scaled, np.float32(1), _FIRST, originals, width, 0, out)
 
 
 def field_id_offsets(inputs: Inputs, name: str) -> I64:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from trilith.ps.dense.spec import Parts
 
 # Skipping inactive units beats BLAS up to this share of active ones, if a batch pays for transposing the weights.
-_MOST_ACTIVE, _LEAST_EXAMPLES = 0.25, 256
+_MOST_ACTIVE = 0.25
+_LEAST_EXAMPLES = 256
 _SAMPLED_EXAMPLES = 16
 
 
@@ -59,7 +60,8 @@ class MatrixProduct:
 def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
     units = weight.shape[1]
     by_unit, dweight = aligned_empty(2 * weight.size).reshape(2, units, -1)
-    by_unit[:], dweight[:] = weight.T, 0
+    by_unit[:] = weight.T
+    dweight[:] = 0
     size = units * (BLOCK + 1)
     scratch = np.zeros(units, np.int64), np.empty(size, np.float32), np.empty(size, np.int64)
     sparse_backward(x.ravel(), by_unit.ravel(), dout.ravel(), dx.ravel(), dweight.ravel(), *scratch)
@@ -113,7 +115,8 @@ class Mlp:
 
     def forward(self, x: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, out_width]) in scratch memory. x must not change before backward()."""
-        self._outputs, dense = [x], inputs.dense
+        self._outputs = [x]
+        dense = inputs.dense
         for i in range(len(self._widths) - 1):
             h = self._scratch.matrix(self._weight_name(i), len(x), self._widths[i + 1])
             self._layers[i].forward(

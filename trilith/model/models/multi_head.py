@@ -6,7 +6,7 @@ gate (MMoE, Ma et al. 2018).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -25,6 +25,16 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
+
+
+class _Activations(NamedTuple):
+    """The results of a forward pass that the backward pass needs."""
+
+    x: F32  # [n, fields * dim + dense inputs]
+    sums: F32  # [n, dim]: the sum of the embeddings
+    pairs: F32  # [n, dim]
+    bottoms: list[F32]  # each expert's output
+    gates: list[F32]  # for each head, [n, experts]
 
 
 class MultiHeadDeepFm:
@@ -53,12 +63,13 @@ class MultiHeadDeepFm:
         self.leading_zeros = len(heads)
         self._embedding = Embedding(layout, self.row_width, lead=False)
         self._scratch = Scratch()
+
         self._has_gates = experts is not None
         names = ["mlp"] if experts is None else [f"expert.{number}" for number in range(experts)]
         parts = layout.input_widths(dim)
         self._mlps = [Mlp(name, parts, hidden, self._scratch) for name in names]
         self._parts = parts
-        self._pending: SavedForward[tuple[F32, F32, F32, list[F32], list[F32]]] = SavedForward()
+        self._pending: SavedForward[_Activations] = SavedForward()
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the dense variable shapes of the shared MLPs and of each label's head."""
@@ -80,29 +91,34 @@ class MultiHeadDeepFm:
         n = inputs.batch.size
         fields = len(self._layout.fields)
         heads = len(self._heads)
+
         rows = self._scratch.matrix("rows", n, self._embedding.width)
         self._embedding.forward(inputs, np.zeros(n, np.float32), rows)
         field_rows = rows.reshape(n, fields, self.row_width)
         vectors = field_rows[:, :, heads:]
+
         x = self._scratch.matrix("x", n, fields * self._dim + self._layout.dense_width)
         x[:, : fields * self._dim] = vectors.reshape(n, -1)
         x[:, fields * self._dim :] = inputs.batch.dense
+
         sums = vectors.sum(axis=1)
         pairs = np.float32(0.5) * (sums * sums - np.square(vectors).sum(axis=1))
         bottoms = [mlp.forward(x, inputs) for mlp in self._mlps]
+
         logits: F32 = field_rows[:, :, :heads].sum(axis=1)
         gates: list[F32] = []
         for number, head in enumerate(self._heads):
-            own = linear_logits(inputs.dense[f"{head}.{LINEAR}"], inputs.batch.dense)
-            own += pairs @ (np.float32(1) + inputs.dense[f"{head}.pairs"])
+            head_logits = linear_logits(inputs.dense[f"{head}.{LINEAR}"], inputs.batch.dense)
+            head_logits += pairs @ (np.float32(1) + inputs.dense[f"{head}.pairs"])
             scores = [bottom @ inputs.dense[f"{head}.out"] for bottom in bottoms]
             if self._has_gates:
                 gates.append(_softmax(x @ inputs.dense[f"{head}.gate"]))
-                own += (gates[-1] * np.stack(scores, axis=1)).sum(axis=1)
+                head_logits += (gates[-1] * np.stack(scores, axis=1)).sum(axis=1)
             else:
-                own += scores[0]
-            logits[:, number] += own
-        self._pending.put(inputs, (x, sums, pairs, bottoms, gates))
+                head_logits += scores[0]
+            logits[:, number] += head_logits
+
+        self._pending.put(inputs, _Activations(x, sums, pairs, bottoms, gates))
         return logits
 
     def to_onnx(self, given: GraphInputs) -> Value:
@@ -112,13 +128,13 @@ class MultiHeadDeepFm:
         x = given.concat_with_dense(vectors)
         pairs = pairwise_products(vectors)
         bottoms = [mlp.to_onnx(x, dense) for mlp in self._mlps]
+
         logits = []
         for head in self._heads:
             scores = concat_tensors([bottom @ dense[f"{head}.out"][:, None] for bottom in bottoms])
             if self._has_gates:
-                scores = (scores * (x @ dense[f"{head}.gate"]).apply("Softmax")).sum(
-                    1, keepdims=True
-                )
+                gates = (x @ dense[f"{head}.gate"]).apply("Softmax")
+                scores = (scores * gates).sum(1, keepdims=True)
             paired = pairs @ (1 + dense[f"{head}.pairs"][:, None])
             logits.append(given.linear_term(f"{head}.{LINEAR}") + paired + scores)
         return concat_tensors(logits) + rows.columns(0, len(self._heads)).sum(1)
@@ -130,44 +146,53 @@ class MultiHeadDeepFm:
         fields = len(self._layout.fields)
         heads = len(self._heads)
         means = dlogits / np.float32(max(n, 1))
+
         grads: dict[str, F32] = {}
         dx = np.zeros_like(x)
         dpairs = np.zeros_like(pairs)
         dbottoms = [np.zeros_like(bottom) for bottom in bottoms]
         for number, head in enumerate(self._heads):
-            own = np.ascontiguousarray(means[:, number])
-            if not own.any():
+            errors = np.ascontiguousarray(means[:, number])
+            if not errors.any():
                 continue
+
             out = inputs.dense[f"{head}.out"]
             grads[f"{head}.{LINEAR}"] = linear_gradient(
                 np.ascontiguousarray(dlogits[:, number]), inputs.batch.dense
             )
-            grads[f"{head}.pairs"] = own @ pairs
-            dpairs += own[:, None] * (np.float32(1) + inputs.dense[f"{head}.pairs"])
+            grads[f"{head}.pairs"] = errors @ pairs
+            dpairs += errors[:, None] * (np.float32(1) + inputs.dense[f"{head}.pairs"])
+
             shares = gates[number].T if self._has_gates else [np.ones(n, np.float32)]
             dout = np.zeros_like(out)
             for share, bottom, dbottom in zip(shares, bottoms, dbottoms, strict=True):
-                dout += (own * share) @ bottom
-                dbottom += (own * share)[:, None] * out
+                dout += (errors * share) @ bottom
+                dbottom += (errors * share)[:, None] * out
             grads[f"{head}.out"] = dout
+
+            # Backpropagate through the gate's softmax.
             if self._has_gates:
                 scores = np.stack([bottom @ out for bottom in bottoms], axis=1)
                 gate = gates[number]
                 mean = (gate * scores).sum(axis=1, keepdims=True)
-                dscores = own[:, None] * gate * (scores - mean)
+                dscores = errors[:, None] * gate * (scores - mean)
                 grads[f"{head}.gate"] = x.T @ dscores
                 dx += dscores @ inputs.dense[f"{head}.gate"].T
+
         for mlp, dbottom in zip(self._mlps, dbottoms, strict=True):
             dx += mlp.backward(dbottom, inputs, grads)
+
         drows = self._scratch.matrix("drows", n, self._embedding.width)
         field_grads = drows.reshape(n, fields, self.row_width)
         field_grads[:, :, :heads] = means[:, None, :]
         vectors = x[:, : fields * self._dim].reshape(n, fields, self._dim)
         field_grads[:, :, heads:] = dx[:, : fields * self._dim].reshape(n, fields, self._dim)
+        # The derivative of `pairs` by one embedding is the sum of the others.
         field_grads[:, :, heads:] += dpairs[:, None, :] * (sums[:, None, :] - vectors)
-        nothing = np.zeros(n, np.float32)
+
+        no_dlinear = np.zeros(n, np.float32)
         # Dense gradients are means, but row gradients are sums.
-        return Gradients(self._embedding.backward(inputs, nothing, drows, scale=n), grads)
+        return Gradients(self._embedding.backward(inputs, no_dlinear, drows, scale=n), grads)
 
 
 def _softmax(scores: F32) -> F32:

@@ -93,11 +93,13 @@ class ModelOptions:
             )
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
+
         if self.pools and layout.has_derived_fields:
             from trilith.model.models.derived import DerivedLayers, DerivedModel
 
             derived = DerivedLayers if self.by_example and not heads else DerivedModel
             return derived(layout, lambda within: self._build_model(within, heads))
+
         for member in layout.fields:
             if member.uses_attention:
                 problem = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -48,13 +49,15 @@ class PackedMlp:
     def add(self, shared: F32, x: F32, lines: I64, dense: Mapping[str, F32], logits: F32) -> None:
         """Run the MLP on the shared and per-candidate inputs, and add its output to `logits` (float32[n])."""
         variables = [dense[name] for name in self._names]
-        if len(self._variables) != len(variables) or any(
-            new is not old for new, old in zip(variables, self._variables, strict=True)
-        ):
-            # Dense variables are replaced, never modified in place.
+        # Dense variables are replaced, never modified in place.
+        is_packed = len(self._variables) == len(variables) and all(
+            map(operator.is_, variables, self._variables)
+        )
+        if not is_packed:
             self._variables = []  # in case packing is interrupted
             self._pack_weights(variables)
             self._variables = variables
+
         add_mlp(
             shared,
             x.reshape(-1),
@@ -67,26 +70,35 @@ class PackedMlp:
         )
 
     def _pack_weights(self, variables: Sequence[F32]) -> None:
-        """Pack the weights for add_mlp(). This runs during a request, so it reuses the same buffer."""
+        """Pack the weights for add_mlp(). This runs during a request, so it reuses the same buffer.
+
+        Each layer has its weights as [panels, depth, PANEL], padded with zeros, and then its bias. The output
+        weights come last.
+        """
         widths: list[int] = self._widths.tolist()
-        pairs = list(pairwise(widths))
+        shapes = list(pairwise(widths))
         if not len(self._packed):
             self._packed = aligned_empty(
-                sum((depth + 1) * width for depth, width in pairs) + widths[-1]
+                sum((depth + 1) * width for depth, width in shapes) + widths[-1]
             )
             self._packed[:] = 0
+
         packed = self._packed
-        at = 0
-        for (depth, width), weight, bias in zip(
-            pairs, variables[:-1:2], variables[1::2], strict=True
-        ):
-            panels = packed[at : at + depth * width].reshape(-1, depth, PANEL)[:, : len(weight)]
-            whole, rest = divmod(weight.shape[1], PANEL)
-            full = weight[:, : whole * PANEL].reshape(len(weight), whole, PANEL)
-            panels[:whole] = full.swapaxes(0, 1)
+        offset = 0
+        weights = variables[:-1:2]
+        biases = variables[1::2]
+        for (depth, width), weight, bias in zip(shapes, weights, biases, strict=True):
+            panels = packed[offset : offset + depth * width].reshape(-1, depth, PANEL)[
+                :, : len(weight)
+            ]
+            full_panels, rest = divmod(weight.shape[1], PANEL)
+            full = weight[:, : full_panels * PANEL].reshape(len(weight), full_panels, PANEL)
+            panels[:full_panels] = full.swapaxes(0, 1)
             if rest:
-                panels[whole, :, :rest] = weight[:, -rest:]
-            at += depth * width
-            packed[at : at + len(bias)] = bias
-            at += width
-        packed[at : at + len(variables[-1])] = variables[-1]
+                panels[full_panels, :, :rest] = weight[:, -rest:]
+
+            offset += depth * width
+            packed[offset : offset + len(bias)] = bias
+            offset += width
+
+        packed[offset : offset + len(variables[-1])] = variables[-1]

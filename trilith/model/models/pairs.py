@@ -39,13 +39,17 @@ class PairEmbedding(Embedding):
         flat = x.reshape(-1)
         sums = np.zeros((inputs.batch.size, dim), np.float32)
         flat_sums = sums.reshape(-1)
+
         for table, (names, fields, _) in self._single_fields.items():
             rows = as_kernel_input(inputs.rows[table])
             places = inputs.lookups[table].inverse_index(names)
-            # With lists, most rows may belong to none of these fields.
-            own = np.empty(len(rows) if len(rows) < len(places) else 0, np.float32)
-            chosen = columns[fields]
-            gather_pairs(rows.reshape(-1), dim, places, chosen, own, logits, flat_sums, flat)
+            # The kernel caches a term for each row, unless there are more rows than IDs, as can happen with lists.
+            row_terms = np.empty(len(rows) if len(rows) < len(places) else 0, np.float32)
+            field_columns = columns[fields]
+            gather_pairs(
+                rows.reshape(-1), dim, places, field_columns, row_terms, logits, flat_sums, flat
+            )
+
         self._gather_lists(inputs, columns, logits, flat_sums, flat)
         add_squares(flat_sums, dim, logits)
         return sums
@@ -93,22 +97,36 @@ class PairEmbedding(Embedding):
         flat = x.reshape(-1)
         flat_dx = dx.reshape(-1)
         times = np.float32(scale)
-        share = np.float32(1.0 / scale)
+        inverse_scale = np.float32(1.0 / scale)
+
+        # The pairwise term gives an embedding v the gradient dlogit * (sum of all embeddings - v).
         sums *= dlogits[:, None]
-        pulls = sums.reshape(-1)
+        scaled_sums = sums.reshape(-1)
         grads = {
             table: np.zeros((len(lookup.fids), 1 + dim), np.float32)
             for table, lookup in inputs.lookups.items()
         }
+
         for table, (names, fields, _) in self._single_fields.items():
             rows = as_kernel_input(inputs.rows[table])
             places = inputs.lookups[table].inverse_index(names)
-            chosen = columns[fields]
+            field_columns = columns[fields]
             out = grads[table].reshape(-1)
             scatter_pairs(
-                dlogits, pulls, flat_dx, times, chosen, places, rows.reshape(-1), dim, out
+                dlogits,
+                scaled_sums,
+                flat_dx,
+                times,
+                field_columns,
+                places,
+                rows.reshape(-1),
+                dim,
+                out,
             )
+
         for group in self._pooled_fields.values():
-            pooled_gradient(dlogits, pulls, flat, columns[group.positions], dim, share, flat_dx)
+            pooled_gradient(
+                dlogits, scaled_sums, flat, columns[group.positions], dim, inverse_scale, flat_dx
+            )
         self._scatter_lists(inputs, columns, dlogits, flat_dx, times, grads)
         return grads

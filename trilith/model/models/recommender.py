@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
-    from trilith.model.features import FeatureLayout
+    from trilith.model.features import Feature, FeatureLayout
     from trilith.model.model import DenseShape, Model
     from trilith.model.recommender.tables import RecommenderState
 
@@ -163,43 +163,40 @@ class RecommenderModel(CandidatesSection, ModelOptions):
         from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
         slots = {field.name: field.slot for field in layout.fields}
-        sizes = self.neighbors, self.history
-        spans = {name: (own.start, own.stop) for name, own in layout.dense_slices.items()}
-        attributes = list[ItemAttribute]()
-        numbers = list[ItemAttribute]()
-        for attribute in layout.attributes:
-            found = ItemAttribute(
-                attribute.name,
-                int(attribute_owner_and_salt(attribute)[1]),
-                attribute.has_many,
-                spans.get(attribute.name),
-            )
-            (attributes if attribute.name in slots or attribute.is_vector else numbers).append(
-                found
-            )
-        ids = (slots[self.user], slots[self.item])
-        guest = slots.get(self.guest or "")
-        hides = any(weight < 0 for weight in (self.weights or {}).values())
+        spans = {name: (span.start, span.stop) for name, span in layout.dense_slices.items()}
+
+        def describe(feature: Feature, *, has_many: bool) -> ItemAttribute:
+            _, salt = attribute_owner_and_salt(feature)
+            return ItemAttribute(feature.name, int(salt), has_many, spans.get(feature.name))
+
+        attributes = []
+        numbers = []
+        for feature in layout.attributes:
+            attribute = describe(feature, has_many=feature.has_many)
+            if feature.name in slots or feature.is_vector:
+                attributes.append(attribute)
+            else:
+                numbers.append(attribute)
+
         state = RecommenderState(
-            *ids,
-            self.repeats,
-            *sizes,
-            guest,
-            tuple(attributes),
-            hides,
+            user_slot=slots[self.user],
+            item_slot=slots[self.item],
+            repeats=self.repeats,
+            neighbors=self.neighbors,
+            history=self.history,
+            guest_slot=slots.get(self.guest or ""),
+            attributes=tuple(attributes),
+            hides=any(weight < 0 for weight in (self.weights or {}).values()),
             count_reloads=self.count_reloads,
         )
         if layout.selection is None:
             return state
+
+        # Only a feed has the remaining fields.
         contexts = [f for f in layout.contexts if f.name not in (self.user, self.item, self.guest)]
         singles = tuple(f.name for f in contexts if f.name in slots and not f.has_many)
         lists = tuple(
-            ItemAttribute(
-                f.name,
-                int(attribute_owner_and_salt(f)[1]),
-                f.is_vector or f.has_many,
-                spans.get(f.name),
-            )
+            describe(f, has_many=f.is_vector or f.has_many)
             for f in contexts
             if f.name not in singles
         )

@@ -47,25 +47,24 @@ def build_model(
 
     Raises UnknownModelError for an unknown kind, and ModelOptionsError for invalid options.
     """
-    parser = MODELS.get(kind)
-    if parser is None:
+    options_class = MODELS.get(kind)
+    if options_class is None:
         raise UnknownModelError(kind, list(MODELS))
+
     # Imported lazily. A job's processes never get here, because they have parsed options already.
     from pydantic import ConfigDict, TypeAdapter, ValidationError
 
     # A dataclass inherits this validation config from its container.
-    adapter: Any = TypeAdapter(tuple[parser], config=ConfigDict(extra="forbid"))  # type: ignore[valid-type]
+    adapter: Any = TypeAdapter(tuple[options_class], config=ConfigDict(extra="forbid"))  # type: ignore[valid-type]
     try:
         parsed: ModelOptions = adapter.validate_python([{**(options or {}), "kind": kind}])[0]
     except ValidationError as error:
-        settings: Any = parser
-        known = (
-            ", ".join(field.name for field in fields(settings) if "description" in field.metadata)
-            or "none"
-        )
+        settings: Any = options_class
+        keys = [field.name for field in fields(settings) if "description" in field.metadata]
+        known = ", ".join(keys) or "none"
         problems = [
-            f"{'.'.join(map(str, e['loc'][1:]))}: {e['msg']}, found {e['input']!r}"
-            for e in error.errors()
+            f"{'.'.join(map(str, problem['loc'][1:]))}: {problem['msg']}, found {problem['input']!r}"
+            for problem in error.errors()
         ]
         raise ModelOptionsError(kind, [*problems, f"the valid options are: {known}"]) from error
     return parsed.build(layout, heads)

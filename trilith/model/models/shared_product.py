@@ -56,6 +56,7 @@ class SharedProduct:
         self._dense_width = layout.dense_width
         self._width = len(layout.fields) * dim + layout.dense_width
         self._field_offsets = np.arange(len(layout.fields), dtype=np.int64) * dim
+
         # The single-valued fields of each table.
         self._single_fields: dict[str, dict[str, int]] = {}
         for f, field in enumerate(layout.fields):
@@ -82,32 +83,38 @@ class SharedProduct:
         begin = 0
         if n < max(_LEAST_EXAMPLES, _EXAMPLES_PER_FIELD * len(self._field_offsets)):
             return self._field_offsets
+
         for table, fields in self._single_fields.items():
-            found = inputs.lookups[table].inverse_index(list(fields)).reshape(-1, n)
+            row_indices = inputs.lookups[table].inverse_index(list(fields)).reshape(-1, n)
             # Fids are numbered by first occurrence, field by field, so a field's rows are contiguous.
-            firsts = found.min(axis=1).tolist()
-            lasts = found.max(axis=1).tolist()
-            for f, own, first, last in zip(fields.values(), found, firsts, lasts, strict=True):
-                u = last + 1 - first
-                if u * _EXAMPLES_PER_ROW > n * inputs.products.cost:
+            firsts = row_indices.min(axis=1).tolist()
+            lasts = row_indices.max(axis=1).tolist()
+            for index, field_rows, first, last in zip(
+                fields.values(), row_indices, firsts, lasts, strict=True
+            ):
+                distinct = last + 1 - first
+                if distinct * _EXAMPLES_PER_ROW > n * inputs.products.cost:
                     continue
+
                 rows = slice(first, last + 1)
-                lines = slice(f * dim, (f + 1) * dim)
+                lines = slice(index * dim, (index + 1) * dim)
                 vectors = inputs.rows[table][rows, self._lead :]
-                shares = slice(begin, begin + u)
+                shares = slice(begin, begin + distinct)
                 self._shared.append(_SharedField(table, rows, vectors, lines, shares))
-                places.append(own + (begin - first))
-                begin += u
+                places.append(field_rows + (begin - first))
+                begin += distinct
         if not places:
             return self._field_offsets
+
         self._share_indexes = np.concatenate(places)
-        is_other = np.ones(self._width, np.bool_)
+        is_in_x = np.ones(self._width, np.bool_)
         for field in self._shared:
-            is_other[field.lines] = False
-        self._unshared_inputs = np.flatnonzero(is_other)
-        begins = is_other[self._field_offsets]
+            is_in_x[field.lines] = False
+        self._unshared_inputs = np.flatnonzero(is_in_x)
+
+        has_columns = is_in_x[self._field_offsets]
         columns = np.full_like(self._field_offsets, -1)
-        columns[begins] = self._field_offsets[: np.count_nonzero(begins)]
+        columns[has_columns] = self._field_offsets[: np.count_nonzero(has_columns)]
         return columns
 
     def forward(self, x: F32, weight: F32, out: F32, products: LayerProducts) -> None:
@@ -115,6 +122,7 @@ class SharedProduct:
         if not self._shared:
             products.forward(x, weight, out)
             return
+
         self._unshared_weights = weight[self._unshared_inputs]
         products.forward(x, self._unshared_weights, out)
         shares = self._shared_products_buffer(weight)
@@ -131,9 +139,11 @@ class SharedProduct:
         if not self._shared:
             products.input_gradient(dout, weight[:vectors], dx)
             return products.weight_gradient(x, dout)
+
         products.input_gradient(dout, self._unshared_weights[:vectors], dx)
         dweight = np.empty_like(weight)
         dweight[self._unshared_inputs] = products.weight_gradient(x, dout)
+
         sums = self._shared_products_buffer(weight)
         sum_field_vectors_gradient(
             dout.reshape(-1), self._share_indexes, weight.shape[1], sums.reshape(-1)
@@ -147,16 +157,17 @@ class SharedProduct:
 
     def add_embedding_gradients(self, grads: Mapping[str, F32], scale: float) -> None:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
+        if not self._shared:
+            return
+
         times = np.float32(scale)
         lead = self._lead
         column = self._field_offsets[:1]
-        for field, taught in zip(
-            self._shared, self._shared_gradients if self._shared else (), strict=True
-        ):
+        for field, gradient in zip(self._shared, self._shared_gradients, strict=True):
             rows = np.arange(field.rows.start, field.rows.stop)
-            zeros = np.zeros(len(taught), np.float32)
+            zeros = np.zeros(len(gradient), np.float32)
             out = grads[field.table].reshape(-1)
-            scatter(zeros, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
+            scatter(zeros, gradient.reshape(-1), times, column, rows, lead + self._dim, lead, out)
 
     def _shared_products_buffer(self, weight: F32) -> F32:
         return self._scratch.matrix("shares", self._shared[-1].shares.stop, weight.shape[1])

@@ -40,6 +40,7 @@ class TorchModel:
                 "torch",
                 ["the module has buffers, which would not be saved; use layers without buffers"],
             )
+
         self._layout = layout
         self._dim = dim
         self._module = module.float().train()
@@ -67,10 +68,12 @@ class TorchModel:
         pooled = self._scratch.matrix("x", n, self._embedding.width)
         no_weights = self._scratch.matrix("linear", 1, n)[0]
         self._embedding.forward(inputs, no_weights, pooled)
+
         with torch.no_grad():
             for name, parameter in self._parameters.items():
                 value = np.array(inputs.dense[name])
                 parameter.copy_(torch.from_numpy(value).reshape(parameter.shape))
+
         x = torch.from_numpy(pooled.copy()).requires_grad_()
         vectors = x.view(n, len(self._layout.fields), self._dim)
         embeddings = {field.name: vectors[:, f] for f, field in enumerate(self._layout.fields)}
@@ -80,10 +83,11 @@ class TorchModel:
             raise ModelOptionsError(
                 "torch", [f"the module's logits have shape {shape}; expected ({n},)"]
             )
+
         logits = logits.reshape(n)
         self._pending.put(inputs, (x, logits))
-        found: F32 = logits.detach().numpy().astype(np.float32)
-        return found
+        array: F32 = logits.detach().numpy().astype(np.float32)
+        return array
 
     def backward(self, dlogits: F32) -> Gradients:
         """Return the embedding and dense gradients of the last forward pass, computed by autograd."""
@@ -94,6 +98,7 @@ class TorchModel:
             logits, [x, *parameters], torch.from_numpy(np.array(dlogits)), allow_unused=True
         )
         dx: F32 = np.zeros(tuple(x.shape), np.float32) if by_x is None else by_x.numpy()
+
         mean = np.float32(1.0 / max(len(dlogits), 1))
         dense: dict[str, F32] = {}
         for (name, shape), grad in zip(self.dense_shapes().items(), by_parameters, strict=True):

@@ -52,6 +52,7 @@ class InputArrays:
         n = len(inputs.numbers)
         spec = self.spec
         embedding = self._embedding
+
         ids = self._scratch.matrix("ids", n, embedding.width)
         linear = np.zeros(n, np.float32)
         if isinstance(inputs, Inputs):
@@ -61,11 +62,14 @@ class InputArrays:
             places = inputs.place_matrix()[self._is_id_field]
             embedding.forward_pooled(inputs.rows, places, linear, ids)
             tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
+
+        # Each table gets a last row of zeros, to which the padding of histories refers.
         dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
         vectors = {name: _with_zero_row(tables[name][:, 1 : 1 + dim]) for name, dim in dims.items()}
         columns = [
             _row_indices(inputs, f, repeat=f.name not in context) for f in spec.history_fields
         ]
+
         for begin in range(0, max(n, 1), size):
             rows = slice(begin, begin + size)
             weights = []
@@ -85,10 +89,21 @@ class InputArrays:
         for field, padded in zip(self.spec.history_fields, dhistories, strict=True):
             places = history_rows(inputs, field, len(rows[field.table])).reshape(-1)
             grads = _with_zero_row(rows[field.table])
-            none = np.zeros(len(places), np.float32)
-            first = np.zeros(1, np.int64)
-            out = grads.shape[1], 1, grads.reshape(-1)
-            scatter(none, padded.reshape(-1), np.float32(1), first, places, *out)
+
+            # Each entry counts as an example with one field, whose linear weight gets no gradient.
+            no_dlinear = np.zeros(len(places), np.float32)
+            columns = np.zeros(1, np.int64)
+            width = grads.shape[1]
+            scatter(
+                no_dlinear,
+                padded.reshape(-1),
+                np.float32(1),
+                columns,
+                places,
+                width,
+                1,
+                grads.reshape(-1),
+            )
             rows[field.table] = grads[:-1]
         return rows
 
@@ -132,11 +147,15 @@ def examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
     spans = spec.layout.dense_slices
     size = len(inputs.numbers)
     arrays: list[Any] = [inputs.numbers[:, spans[name]] for name in spec.context if name in spans]
+
     varying = spec.layout.fields
     if not isinstance(inputs, Inputs):
-        varying = tuple(varying[at] for at in inputs.order[inputs.shared :].tolist())
-    for column in (_row_indices(inputs, f) for f in varying if f.name in spec.context):
-        arrays += [column.lengths, column.weights, column.fids]
+        varying = tuple(varying[index] for index in inputs.order[inputs.shared :].tolist())
+    for field in varying:
+        if field.name in spec.context:
+            column = _row_indices(inputs, field)
+            arrays += [column.lengths, column.weights, column.fids]
+
     # A list's lengths are compared first, so its values can then be split evenly.
     rows = (array.reshape(size, -1) for array in arrays if array is not None)
     return all((values == values[0]).all() for values in rows)

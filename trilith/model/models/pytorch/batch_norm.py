@@ -44,12 +44,14 @@ def _batch_norm_mode_class() -> Any:
         ) -> Any:
             kwargs = kwargs or {}
             # batch_norm() passes on its first three arguments by position, and the others by name.
-            if (
-                func is not torch.nn.functional.batch_norm
-                or not kwargs["training"]
-                or args[1] is None
-            ):
+            updates_statistics = (
+                func is torch.nn.functional.batch_norm
+                and kwargs["training"]
+                and args[1] is not None
+            )
+            if not updates_statistics:
                 return func(*args, **kwargs)
+
             self.updated += args[1:]
             x, mean, variance = args
             share = min(kwargs["momentum"], _MAX_MOMENTUM) * self._fullness

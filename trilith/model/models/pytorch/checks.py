@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 _EXAMPLES = 11
 # Relative to the largest logit. Rounding differs between batch sizes by about 1e-6.
 _TOLERANCE = 1e-4
+# The subsets of a batch whose logits must not change: single examples, a swapped pair, and most of it in reverse.
+_SUBSETS = ([0], [1], [3, 2], [*range(_EXAMPLES - 1, 0, -1)])
 # The autograd nodes of operations that only rearrange or convert values.
 _REARRANGES = re.compile(r"(\w*View|Squeeze|Unsqueeze|Select|Slice|Cat|Stack|Clone|ToCopy)Backward")
 
@@ -68,20 +70,22 @@ def _run_checks(
             # A layer that starts at zero would hide the layers below it.
             if parameter.is_floating_point() and not parameter.norm():
                 parameter.uniform_(0, 0.1)
-        trial = _ModuleChecker(spec, module)
-        if needs_finite and not trial.is_finite:
+
+        checker = _ModuleChecker(spec, module)
+        if needs_finite and not checker.is_finite:
             raise spec.make_error("returns NaN or infinity")
-        trial.check_zero_inputs()
-        trial.check_empty_histories()
-        trial.check_row_independence()
-        trial.check_buffers()
-        trial.check_final_sigmoid()
-        trial.check_loss()
+        checker.check_zero_inputs()
+        checker.check_empty_histories()
+        checker.check_row_independence()
+        checker.check_buffers()
+        checker.check_final_sigmoid()
+        checker.check_loss()
+
         if generators != unseeded_generator_states():
             logger.warning(
                 "%s uses random or numpy.random, so its runs differ. Use torch.rand", spec.path
             )
-        return trial.spec, trial.check_context()
+        return checker.spec, checker.check_context()
 
 
 def unseeded_generator_states() -> object:
@@ -122,7 +126,12 @@ class _ModuleChecker:
         names = tuple(self.spec.shapes.histories)
         if len(names) > 1 and self._describe_failure(names) is None:
             return
-        for empty in (*((name,) for name in names), *([names] if len(names) > 1 else [])):
+
+        # Try each history alone, and then all together.
+        cases: list[tuple[str, ...]] = [(name,) for name in names]
+        if len(names) > 1:
+            cases.append(names)
+        for empty in cases:
             if self._describe_failure(empty) is None:
                 continue
             self.spec = replace(self.spec, never_empty=(*self.spec.never_empty, *empty))
@@ -142,10 +151,10 @@ class _ModuleChecker:
                 "dropout, and keep no state between calls. Create layers in __init__(), because those that forward() creates "
                 "never train"
             )
-        for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
-            if not are_close(
-                together[rows], self._predict_logits([array[rows] for array in arrays])
-            ):
+
+        for rows in _SUBSETS:
+            apart = self._predict_logits([array[rows] for array in arrays])
+            if not are_close(together[rows], apart):
                 raise self.spec.make_error(
                     "returns a logit that depends on the other examples of the batch, so training, serving and scoring would "
                     "disagree. Dimension 0 is the batch: set batch_first=True in attention, Transformer and recurrent layers, "
@@ -156,6 +165,7 @@ class _ModuleChecker:
         """Warn if the module updates its own buffers from each batch, outside of standard batch norm layers."""
         if not persistent_buffers(self._module):
             return
+
         states = []
         for n in (2, _EXAMPLES):
             self._reset_module(training=True)
@@ -170,13 +180,15 @@ class _ModuleChecker:
                     if id(buffer) not in handled
                 }
             )
-        if own := [name for name, values in states[0].items() if values != states[1].get(name)]:
+
+        changed = [name for name, values in states[0].items() if values != states[1].get(name)]
+        if changed:
             self.spec = replace(self.spec, has_own_statistics=True)
             logger.warning(
                 "%s updates %s from each batch. On a live stream a batch can be one user's slate, in which the user's features "
                 "do not vary. Use nn.BatchNorm1d or nn.LayerNorm to normalize",
                 self.spec.path,
-                ", ".join(own),
+                ", ".join(changed),
             )
 
     def check_final_sigmoid(self) -> None:
@@ -201,9 +213,12 @@ class _ModuleChecker:
                     self.spec.path,
                 )
             return
+
         rows = np.arange(_EXAMPLES)
         labels = (rows % 2).astype(np.float32)
-        once, repeated = (self._loss_gradient_size(labels, rows // 4, k) for k in (1, 4))
+        slates = rows // 4
+        once = self._loss_gradient_size(labels, slates, copies=1)
+        repeated = self._loss_gradient_size(labels, slates, copies=4)
         if np.isfinite(once) and not np.isfinite(self._loss_gradient_size(0 * labels, rows, 1)):
             raise self.spec.make_error(
                 "has a loss() whose gradient is not finite for a batch without positives or pairs, which is common "
@@ -220,11 +235,13 @@ class _ModuleChecker:
         leaves = self.spec.enable_gradients(tensors)
         with streaming_batch_norm(len(rows)):
             logits, extras = self.spec.outputs(self._module, tensors)
+
         labels = labels[rows, None].repeat(self.spec.labels, 1)
         targets = Targets(labels, np.ones_like(labels), slates[rows] + copy * _EXAMPLES)
         loss = ModuleLoss(self.spec, self._module)(logits, extras, targets)
         with self.spec.translate_errors("has no gradient"):
             gradients = self._torch.autograd.grad(loss, [logits, *leaves], materialize_grads=True)
+
         sizes = [float(gradient.abs().sum()) for gradient in gradients]
         # Dropout disturbs the logits' gradient least, but a loss may use only the extras.
         return sizes[0] if sizes[0] and np.isfinite(sizes).all() else sum(sizes)
@@ -238,14 +255,17 @@ class _ModuleChecker:
                     self.spec.path,
                 )
             return None
+
         self._reset_module(training=False)
         arrays = self.spec.synthetic_inputs(_EXAMPLES, empty=())
         x = ContextInputs(self.spec.inputs(self._to_tensors(arrays)))
         self._module.encode_context(x)
+        # Give all examples the context of one of them.
         for name in x.read:
             for values in self.spec.feature_arrays(arrays, name):
                 values[:] = values[-2]
         expected = self._predict_logits(arrays)
+
         for sharing in Sharing:
             spec = replace(self.spec, context=frozenset(x.read), sharing=sharing)
             marked = zip(arrays, spec.shared_inputs, strict=True)
@@ -279,9 +299,9 @@ class _ModuleChecker:
         with streaming_batch_norm(len(predicted)):
             logits = self.spec.logits(self._module, tensors)
         with self.spec.translate_errors("has no gradient"):
-            found = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
+            gradients = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
         # A sum is much faster than testing each value.
-        return all(tensor.to_dense().sum().isfinite() for tensor in (predicted, logits, *found))
+        return all(tensor.to_dense().sum().isfinite() for tensor in (predicted, logits, *gradients))
 
     def _predict_logits(self, arrays: list[Any]) -> Any:
         self._reset_module(training=False)

@@ -58,7 +58,8 @@ class ContextInputs:
 
     def __getattr__(self, name: str) -> Mapping[str, Any]:
         if name in _BY_NAME:  # on demand, because splitting hundreds of features is slow
-            setattr(self, name, tensors := _RecordingDict(getattr(self._x, name), self.read))
+            tensors = _RecordingDict(getattr(self._x, name), self.read)
+            setattr(self, name, tensors)
             return tensors
         raise AttributeError(
             f"{self._method}() has no x.{name}, which mixes the context with the candidate; "

@@ -39,11 +39,13 @@ class Placement(NamedTuple):
                     "Install PyTorch's CUDA build and the driver on the worker's machine"
                 )
             return device
+
         if self.reserved_gpus == 0:
             warn(
                 "a worker trains on a GPU that it has not reserved, so other processes may use it too. "
                 "Set cluster.resources.worker.num_gpus: 1, or model.device: cpu"
             )
+
         backend = getattr(torch, device.type, None)
         if device.index is None and backend:
             return torch.device(device.type, self.number % max(backend.device_count(), 1))

@@ -101,6 +101,7 @@ def export_in_subprocess(spec: ModuleSpec, key: str | None) -> bytes | str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ModelError(f"{spec.path} was not exported to ONNX: {error}") from error
+
     if done.returncode or not done.stdout:
         why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         if done.returncode < 0:
@@ -136,13 +137,14 @@ def verify_graph(spec: ModuleSpec, graph: bytes) -> None:
 
 def _patch_for_export(torch: Any) -> ExitStack:
     """Patch the PyTorch operations that behave differently in ONNX, until the returned context ends."""
-    squeeze, attend = torch.squeeze, torch.nn.functional.scaled_dot_product_attention
+    squeeze = torch.squeeze
+    attend = torch.nn.functional.scaled_dot_product_attention
     one_hot = torch.nn.functional.one_hot
     patches = ExitStack()
 
     def squeeze_keeping_batch(x: Any, dim: Any = None) -> Any:
         """Squeeze a tensor without ever removing the batch dimension, even for a batch of one example."""
-        fixed = [at for at, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
+        fixed = [axis for axis, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
         if dim is None:
             return squeeze(x, fixed) if fixed else x
         return squeeze(x, dim)
@@ -151,20 +153,25 @@ def _patch_for_export(torch: Any) -> ExitStack:
         query: Any, key: Any, value: Any, attn_mask: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Compute scaled dot-product attention, with zeros where all keys are masked, as in eager PyTorch."""
-        found = attend(query, key, value, attn_mask, *args, **kwargs)
+        attended = attend(query, key, value, attn_mask, *args, **kwargs)
         if attn_mask is None:
-            return found
+            return attended
         allowed = attn_mask > -torch.inf if attn_mask.is_floating_point() else attn_mask
-        return torch.where(allowed.any(-1, keepdim=True), found, 0.0)
+        return torch.where(allowed.any(-1, keepdim=True), attended, 0.0)
 
     def rejecting_negative(select: Any, position: int) -> Any:
         """Wrap a function that rejects a negative index, which ONNX would count from the end."""
 
+        def out_of_range_if_negative(index: Any) -> Any:
+            return index.masked_fill(index < 0, torch.iinfo(torch.int32).max)
+
         def checked(*args: Any, **kwargs: Any) -> Any:
-            values: Any = kwargs if "index" in kwargs else list(args)
-            at = "index" if values is kwargs else position
-            values[at] = values[at].masked_fill(values[at] < 0, torch.iinfo(torch.int32).max)
-            return select(*(args if values is kwargs else values), **kwargs)
+            positional = list(args)
+            if "index" in kwargs:
+                kwargs["index"] = out_of_range_if_negative(kwargs["index"])
+            else:
+                positional[position] = out_of_range_if_negative(positional[position])
+            return select(*positional, **kwargs)
 
         return checked
 
@@ -196,7 +203,7 @@ def _patch_for_export(torch: Any) -> ExitStack:
 def _trace_module(spec: ModuleSpec, module: Any) -> bytes:
     torch = import_torch()
     state = {**dict(module.named_parameters()), **persistent_buffers(module)}
-    given = [*map(torch.from_numpy, spec.synthetic_inputs(TRACED_EXAMPLES))]
+    inputs = [*map(torch.from_numpy, spec.synthetic_inputs(TRACED_EXAMPLES))]
     base: Any = torch.nn.Module
 
     class WithContext(base):  # type: ignore[misc]
@@ -205,22 +212,25 @@ def _trace_module(spec: ModuleSpec, module: Any) -> bytes:
 
     class Stateless(base):  # type: ignore[misc]
         def forward(self, values: list[Any]) -> Any:
-            own = dict(zip((f"inner.{name}" for name in state), values[len(given) :], strict=True))
-            return torch.func.functional_call(whole, own, (values[: len(given)],))
+            named_state = dict(
+                zip((f"inner.{name}" for name in state), values[len(inputs) :], strict=True)
+            )
+            return torch.func.functional_call(wrapper, named_state, (values[: len(inputs)],))
 
-    whole = WithContext()
-    whole.inner = module
+    wrapper = WithContext()
+    wrapper.inner = module
     sizes = [None if shared else {0: torch.export.Dim.DYNAMIC} for shared in spec.shared_inputs]
     weights = [tensor.detach() for tensor in state.values()]
     program = torch.onnx.export(
         Stateless().eval(),
-        (given + weights,),
-        input_names=[*inputs_by_name(given + weights)],
+        (inputs + weights,),
+        input_names=[*inputs_by_name(inputs + weights)],
         dynamic_shapes=(sizes + [None] * len(weights),),
         opset_version=OPSET,
         dynamo=True,
         verbose=False,
     )
+
     model = program.model_proto
     if any(node.op_type == "Log" for node in model.graph.node):
         _use_exact_sigmoids(model.graph)
@@ -264,6 +274,7 @@ def _export_module(spec: ModuleSpec, key: str | None) -> bytes | str:
         )
     for library in ("onnxscript", "onnxruntime"):
         import_extra(library, "torch", "exporting")
+
     module = spec.create_module()
     try:
         with _patch_for_export(torch):

@@ -18,6 +18,7 @@ from trilith.model.models.pytorch.module import import_torch, intercept_calls, p
 if TYPE_CHECKING:
     from trilith.model.models.pytorch.module import ModuleSpec
 
+# The size of the synthetic batch on which a module is traced.
 TRACED_EXAMPLES = 7
 
 
@@ -34,6 +35,7 @@ def _hash_module(spec: ModuleSpec) -> str:
     for library in ("torch", "onnxscript", "onnxruntime"):
         with suppress(PackageNotFoundError):  # the export reports it
             digest.update(version(library).encode())
+
     # The source also covers branches that run only in an export.
     files = sorted(Path(__file__).parent.glob("*.py"))
     for layer in module.modules():
@@ -52,6 +54,7 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
     numbered: dict[int, tuple[int, Any]] = {}
 
     def describe(value: Any, *, is_computed: bool = False) -> Any:
+        """Describe a value in the same way in every process. A computed tensor gets a serial number."""
         if isinstance(value, dict):
             value = [*value.items()]
         if isinstance(value, list | tuple):
@@ -60,7 +63,9 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
             if hasattr(value, "tobytes"):  # NumPy abbreviates a long array
                 return xxh3_128(value.tobytes()).hexdigest()
             return re.sub(r" at 0x\w+", "", repr(value))
-        if not (is_computed or id(value) in numbered):
+
+        is_constant = not is_computed and id(value) not in numbered
+        if is_constant:
             with suppress(RuntimeError):  # the argument of a torch.vmap function has no values
                 dense = value if value.layout == torch.strided else value.to_dense()
                 data = dense.detach().flatten().clone().view(torch.uint8).numpy()
@@ -69,8 +74,10 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
         return number, value.dtype, value.shape
 
     def is_real(value: Any) -> bool:
-        if isinstance(value, list | tuple | dict):
-            return all(map(is_real, value.values() if isinstance(value, dict) else value))
+        if isinstance(value, dict):
+            value = [*value.values()]
+        if isinstance(value, list | tuple):
+            return all(map(is_real, value))
         if not torch.is_tensor(value):
             return True
         return type(value) in (torch.Tensor, torch.nn.Parameter) and not value.is_meta

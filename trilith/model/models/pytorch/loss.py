@@ -39,13 +39,16 @@ class Targets(NamedTuple):
 
 def loss_arguments(module_class: Any) -> frozenset[str] | None:
     """Return the optional arguments that a class's loss() takes, or None if it has no such method that can be called."""
-    if not inspect.isroutine(method := getattr(module_class, "loss", None)):
+    method = getattr(module_class, "loss", None)
+    if not inspect.isroutine(method):
         return None
+
     signature = inspect.signature(method)
     names = OPTIONAL_ARGUMENTS.intersection(signature.parameters)
     takes_self = inspect.isfunction(inspect.getattr_static(module_class, "loss"))
+    positional = ("self", "logits", "labels") if takes_self else ("logits", "labels")
     try:
-        signature.bind(*range(2 + takes_self), **dict.fromkeys(names))
+        signature.bind(*positional, **dict.fromkeys(names))
     except TypeError:
         return None
     return names
@@ -78,6 +81,7 @@ class ModuleLoss:
         torch = import_torch()
         n = len(logits)
         self._check_targets(targets)
+
         # ModuleSpec.outputs() runs a single example twice, so its extras have two rows.
         rows = np.arange(max(n, 2)) % n
         slates = np.arange(len(rows))
@@ -87,9 +91,11 @@ class ModuleLoss:
             torch.from_numpy(array).to(logits.device)
             for array in (np.nan_to_num(targets.labels[rows]), targets.weights[rows], slates)
         )
+
         logits = logits.repeat(len(rows) // n, 1)
         if "weights" not in self.arguments:
             logits.register_hook(lambda gradient: gradient * weights)
+
         offered = {"weights": weights, "slates": slates, "extras": extras, "items": targets.items}
         if "items" in self.arguments and targets.items is None:  # a startup check has none
             offered["items"] = _synthetic_items(self._spec, len(rows))
@@ -97,6 +103,7 @@ class ModuleLoss:
         with self._spec.translate_errors("failed in loss()", advice):
             arguments = {name: offered[name] for name in self.arguments}
             loss = torch.as_tensor(self._module.loss(logits, labels, **arguments)).sum()
+
         loss = loss * (n if self._spec.averages_loss else n / len(rows))
         LATEST_LOSS.set(loss.detach())
         # The second term gives a constant loss, as for a batch without pairs, a gradient of zero.

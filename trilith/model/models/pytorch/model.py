@@ -103,25 +103,31 @@ class ModuleModel:
         self._has_heads = has_heads
         self._torch = import_torch()
         self._set_thread_count(1)
+
         self._spec, self._shared_spec = validate_spec(spec)
         self._module = self._spec.create_module()
         self._weights = ModuleWeights(self._module)
         self._buffers = {
-            n: _to_numpy(buffer).copy() for n, buffer in persistent_buffers(self._module).items()
+            name: _to_numpy(buffer).copy()
+            for name, buffer in persistent_buffers(self._module).items()
         }
         self.variables = ModuleVariables(self._spec, self._weights.initial, self._buffers)
+
         self._cpu_count = available_cpus()
         self._placement = current_placement()
         # The first training batch chooses the device, so a model that only predicts uses no GPU.
         self._device: Any = None
         self._recurrent = [
-            m for m in self._module.modules() if isinstance(m, self._torch.nn.RNNBase)
+            layer for layer in self._module.modules() if isinstance(layer, self._torch.nn.RNNBase)
         ]
+
         self._unshared = self._forward_method(self._spec)
         self._shared = self._forward_method(self._shared_spec) if self._shared_spec else None
         self._tower_methods: dict[Tower, _Method] = {}
-        self._loss, self.has_own_loss = ModuleLoss(self._spec, self._module), self._spec.has_loss
+        self._loss = ModuleLoss(self._spec, self._module)
+        self.has_own_loss = self._spec.has_loss
         self.loss_arguments = self._loss.arguments
+
         self.row_width = 1 + spec.dim
         self.leading_zeros = 1
         self._arrays = InputArrays(self._spec)
@@ -183,15 +189,22 @@ class ModuleModel:
         shape = trace.logits.shape
         leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
         items = self._loss_items(inputs, trace.leaves) if "items" in self.loss_arguments else None
-        norms = inputs.items and self._buffers and streaming_batch_norm(inputs.items.batch.size)
+        # The loss may pass the sampled items through the module's batch norms.
+        norms = (
+            streaming_batch_norm(inputs.items.batch.size)
+            if inputs.items and self._buffers
+            else nullcontext()
+        )
         targets = Targets(labels.reshape(shape), weights.reshape(shape), slates, items)
+
         with (
             seeded_rng(self._batch_seed(inputs) + 1, self._device),
             self._torch.enable_grad(),
             self._weights.guard(),
-            norms or nullcontext(),
+            norms,
         ):
             loss = self._loss(leaf, trace.extras, targets)
+
         with self._spec.translate_errors("has no gradient"):
             [errors] = self._torch.autograd.grad(loss, leaf, retain_graph=True)
         self._pending.put(inputs, trace._replace(loss=loss))
@@ -199,6 +212,7 @@ class ModuleModel:
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (leaves, logits, _, loss) = self._pending.take()
+
         # A scalar needs no output gradients, whose check would make PyTorch import SymPy.
         with self._torch.enable_grad():
             objective = logits.reshape(-1) @ self._to_tensor(dlogits.reshape(-1))
@@ -209,16 +223,24 @@ class ModuleModel:
         with self._spec.translate_errors("has no gradient"):
             gradients, dense = self._weights.gradients(objective, leaves)
         self._weights.release()
-        count = 2 + len(self._spec.history_fields)
-        rows = self._arrays.row_gradients(inputs, gradients[:count])
-        if self._sampled_arrays and inputs.items and (of_sampled := gradients[count:]):
+
+        # The leaves are the embeddings, the linear term and the histories, and then those of any sampled items.
+        batch_leaves = 2 + len(self._spec.history_fields)
+        rows = self._arrays.row_gradients(inputs, gradients[:batch_leaves])
+        sampled_gradients = gradients[batch_leaves:]
+        if self._sampled_arrays and inputs.items and sampled_gradients:
             sampled = inputs.items.inputs(inputs)
-            for table, grads in self._sampled_arrays.row_gradients(sampled, of_sampled).items():
+            for table, grads in self._sampled_arrays.row_gradients(
+                sampled, sampled_gradients
+            ).items():
                 rows[table] += grads
+
         for gradient in dense.values():
             gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
         for grads in rows.values():
             grads *= np.float32(len(dlogits))
+
+        # A buffer that the forward pass has changed replaces the stored one.
         for name in self._buffers:
             now = _to_numpy(self._module.get_buffer(name))
             if not np.array_equal(now, self.variables.buffer_value(name, inputs.dense)):
@@ -271,13 +293,16 @@ class ModuleModel:
                 device = self._placement.choose_device(self._torch, name, warn_once)
                 self._weights.move_to(device)
             self._device = device
-        worth = min(max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1), self._cpu_count)
-        self._set_thread_count(self._options.threads or worth)
+
+        useful_threads = max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1)
+        self._set_thread_count(self._options.threads or min(useful_threads, self._cpu_count))
+
         # A single example has no variance.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
         if self._device.type != "cpu" and not self._module.training:
             for layer in self._recurrent:  # cuDNN has no backward pass for them in eval() mode
                 layer.train()
+
         [arrays] = self._arrays.chunks(inputs, max(batch.size, 1))
         tensors = [*map(self._to_tensor, arrays)]
         leaves = self._spec.enable_gradients(tensors)
@@ -290,6 +315,7 @@ class ModuleModel:
             norms,
         ):
             logits, extras = self._spec.outputs(self._module, tensors, is_synthetic=is_warming_up())
+
         if extras is not None and "extras" not in self.loss_arguments:
             advice = "To train on it, define loss(self, logits, labels, extras)"
             warn_once(f"{self._spec.path} returns a second result, which is ignored. {advice}")
@@ -300,8 +326,10 @@ class ModuleModel:
         """Return the loss's argument `items`. Reading its sampled items appends their embeddings to `leaves`."""
         if (items := inputs.items) is None:
             raise self._spec.make_error("has a loss() that takes items; set serve.recommend.item")
+
         [item] = (field for field in self._spec.id_fields if field.name == items.feature)
         sampled = items.inputs(inputs)
+        # ModuleSpec.outputs() runs a single example twice.
         rows = np.arange(max(inputs.batch.size, 2)) % inputs.batch.size
         histories = {
             field.name: self._to_tensor(history_rows(inputs, field, -1)[rows])
@@ -319,9 +347,15 @@ class ModuleModel:
             leaves.extend(spec.enable_gradients(tensors))
             return spec.inputs([tensor.clone() for tensor in tensors], is_synthetic=is_warming_up())
 
-        ids, sampled_ids = (of.lookups[item.table].inverse[item.name] for of in (inputs, sampled))
-        ids, sampled_ids, log_q = map(self._to_tensor, (ids[rows], sampled_ids.copy(), items.log_q))
-        return ModuleItems(ids, histories, sampled_ids, log_q, load_sampled)
+        ids = inputs.lookups[item.table].inverse[item.name][rows]
+        sampled_ids = sampled.lookups[item.table].inverse[item.name].copy()
+        return ModuleItems(
+            self._to_tensor(ids),
+            histories,
+            self._to_tensor(sampled_ids),
+            self._to_tensor(items.log_q),
+            load_sampled,
+        )
 
     def _batch_seed(self, inputs: Inputs) -> int:
         """Derive a seed from the stream position, so that a replayed batch gets the same dropout masks."""

@@ -32,9 +32,11 @@ if TYPE_CHECKING:
 
 # A module's inputs as a flat list (see ModuleSpec), or its parameters and buffers.
 Arrays = list[NDArray[Any]]
+# The indices of the first inputs. Each history then has two: its embeddings and its lengths.
+_EMBEDDINGS, _LINEAR, _DENSE, _FIRST_HISTORY = range(4)
 
 # PyTorch has one global random generator per process and device.
-_chance = threading.RLock()
+_rng_lock = threading.RLock()
 # Copying a tensor with fewer values takes less time than an autograd function in Python.
 _LEAST_ALIASED = 1 << 16
 
@@ -62,8 +64,8 @@ def seeded_rng(seed: int, device: Any = None) -> Iterator[None]:
     """
     torch = import_torch()
     seed = seed % (1 << 63)
-    backend: Any = device and getattr(torch, device.type, None)
-    with _chance, ExitStack() as restore:
+    backend: Any = getattr(torch, device.type, None) if device else None  # such as torch.cuda
+    with _rng_lock, ExitStack() as restore:
         restore.callback(torch.set_rng_state, torch.get_rng_state())
         torch.default_generator.manual_seed(seed)
         if hasattr(backend, "manual_seed"):
@@ -151,11 +153,13 @@ class ModuleSpec:
     def feature_arrays(self, arrays: Sequence[Any], name: str) -> list[Any]:
         """Return views of the parts of the inputs that belong to one feature."""
         if name in self.layout.dense_slices:
-            return [arrays[2][:, self.layout.dense_slices[name]]]
-        if name in (ids := self.shapes.ids):
+            return [arrays[_DENSE][:, self.layout.dense_slices[name]]]
+
+        ids = self.shapes.ids
+        if name in ids:
             begin = sum(self.shapes.dims[earlier] for earlier in ids[: ids.index(name)])
-            return [arrays[0][:, begin : begin + self.shapes.dims[name]]]
-        return [arrays[at] for at, owner in enumerate(self._input_names) if owner == name]
+            return [arrays[_EMBEDDINGS][:, begin : begin + self.shapes.dims[name]]]
+        return [arrays[index] for index, owner in enumerate(self._input_names) if owner == name]
 
     @cached_property
     def has_mixed_dims(self) -> bool:
@@ -189,17 +193,20 @@ class ModuleSpec:
         torch = import_torch()
         # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
         torch.backends.mha.set_fastpath_enabled(False)
+
         with seeded_rng(self.seed), self.translate_errors("cannot be created"):
             make = import_class(self.path, Path(self.folder))
             if other := conflicting_source_path(self.path, Path(self.folder)):
                 raise self.make_error(
                     f"conflicts with the already imported file {other}; rename one of the files"
                 )
+
             module = make(self.shapes, **json.loads(self.arguments))
             if not isinstance(module, torch.nn.Module):
                 raise self.make_error(
                     f"returned a {type(module).__name__}; it must create a torch.nn.Module"
                 )
+
             module.float().eval()
             # This first call gives lazy layers their shapes.
             with torch.no_grad():
@@ -210,18 +217,26 @@ class ModuleSpec:
         flat, linear, dense, *lists = tensors
         spans = self.layout.dense_slices
         shapes = self.shapes
+
         end = 2 * len(shapes.histories)
+        histories = dict(zip(shapes.histories, lists[:end:2], strict=True))
         lengths = dict(zip(shapes.histories, lists[1:end:2], strict=True))
+
+        ids = None
+        if not self.has_mixed_dims:
+            ids = flat.view(flat.shape[0], len(shapes.ids), shapes.dim)
+        numbers = dense
+        if shapes.vectors:
+            numbers = dense[:, [spans[name].start for name in shapes.numbers]]
+        for name in self.never_empty:
+            lengths[name] = lengths[name].clamp(min=1)
+
         x = ModuleInputs(
-            ids=None
-            if self.has_mixed_dims
-            else flat.view(flat.shape[0], len(shapes.ids), shapes.dim),
+            ids=ids,
             linear=linear,
-            numbers=dense[:, [spans[name].start for name in shapes.numbers]]
-            if shapes.vectors
-            else dense,
-            histories=dict(zip(shapes.histories, lists[:end:2], strict=True)),
-            lengths=lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
+            numbers=numbers,
+            histories=histories,
+            lengths=lengths,
             vectors={name: dense[:, spans[name]] for name in shapes.vectors},
         )
         x.flat = flat
@@ -232,8 +247,9 @@ class ModuleSpec:
 
     def enable_gradients(self, tensors: Sequence[Any]) -> list[Any]:
         """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
-        histories = tensors[3::2][: len(self.history_fields)]
-        return [tensor.requires_grad_() for tensor in (*tensors[:2], *histories)]
+        histories = tensors[_FIRST_HISTORY::2][: len(self.history_fields)]
+        trained = (tensors[_EMBEDDINGS], tensors[_LINEAR], *histories)
+        return [tensor.requires_grad_() for tensor in trained]
 
     def call(
         self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
@@ -250,9 +266,12 @@ class ModuleSpec:
                         f"reads {min(others)} in only some encode_context() calls"
                     )
                 contexts = self.sharing.repeat(contexts, tensors[0].shape[0])
+                # forward() must get a row for each example, so its inputs are at least expanded.
                 tensors = max(self.sharing, Sharing.EXPAND).repeat(tensors, tensors[0].shape[0])
+
         output = module(self.inputs(tensors, is_synthetic=is_synthetic), *contexts)
-        return output if isinstance(output, tuple) and len(output) == 2 else (output, None)
+        has_extras = isinstance(output, tuple) and len(output) == 2
+        return output if has_extras else (output, None)
 
     def logits(self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True) -> Any:
         """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
@@ -268,16 +287,18 @@ class ModuleSpec:
             tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
         tensors = [_as_non_leaf(tensor) if tensor.requires_grad else tensor for tensor in tensors]
+
         with self.translate_errors("failed"):
-            found, extras = self.call(module, tensors, is_synthetic=is_synthetic)
+            logits, extras = self.call(module, tensors, is_synthetic=is_synthetic)
+
         n = len(tensors[0])
-        shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
+        shape = [*logits.shape] if torch.is_tensor(logits) else type(logits).__name__
         wanted = [n] if self.labels == 1 else [n, self.labels]
         if shape not in (wanted, [n, self.labels]):
             raise self.make_error(
                 f"returned {shape} for {n} examples; return logits of shape {wanted}"
             )
-        return found.reshape(n, self.labels)[:size].float(), extras
+        return logits.reshape(n, self.labels)[:size].float(), extras
 
     def synthetic_inputs(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
         """Return random module inputs for n examples, as a flat list of arrays.
@@ -292,20 +313,24 @@ class ModuleSpec:
             (n,),
             (n, self.layout.dense_width),
         )
-        found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
+        arrays: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
+
         for name in self.shapes.numbers:
             if name not in self.layout.normalised:  # a count or a price cannot be negative
-                [values] = self.feature_arrays(found, name)
+                [values] = self.feature_arrays(arrays, name)
                 values[:] = values > 0 if self.has_indexes else 1 + np.tanh(values)
+
         for name, longest in self.shapes.histories.items():
+            # The examples cycle through short and full lengths.
             lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
             lengths[0] = 0 if empty is None or name in empty else 1
             mask = np.arange(longest)[:, None] < lengths[:, None, None]
-            found += [rng.standard_normal((n, longest, dims[name]), np.float32) * mask, lengths]
+            arrays += [rng.standard_normal((n, longest, dims[name]), np.float32) * mask, lengths]
             if name in self.weighted:
                 weights.append(rng.random((n, longest), np.float32) * mask[..., 0])
-        arrays = zip(found + weights, self.shared_inputs, strict=True)
-        return [array[-1:] if is_shared else array for array, is_shared in arrays]
+
+        with_sharing = zip(arrays + weights, self.shared_inputs, strict=True)
+        return [array[-1:] if is_shared else array for array, is_shared in with_sharing]
 
     @contextmanager
     def translate_errors(self, what: str, advice: str = "") -> Iterator[None]:
@@ -361,9 +386,13 @@ def encodes_context(module: Any) -> bool:
     """Return whether a module has encode_context(), and a forward() that takes its result."""
     if not hasattr(module, "encode_context"):
         return False
-    second = [*inspect.signature(uncompiled(module).forward).parameters.values()][1:2]
-    positional = (p for p in second if p.kind <= p.POSITIONAL_OR_KEYWORD)
-    return any(p.name == "context" or p.default is p.empty for p in positional)
+
+    parameters = [*inspect.signature(uncompiled(module).forward).parameters.values()]
+    if len(parameters) < 2:
+        return False
+    second = parameters[1]
+    is_positional = second.kind <= second.POSITIONAL_OR_KEYWORD
+    return is_positional and (second.name == "context" or second.default is second.empty)
 
 
 def persistent_buffers(module: Any) -> dict[str, Any]:

@@ -13,7 +13,8 @@ _SLATES, _POSITIONS = np.divmod(np.arange(20), 5)
 _LOG_ODDS = np.log(1 / 4)
 # A calibrated loss pulls logits back from this distance, with at least this share of its gradient. The log loss
 # alone has a share of 0.1, so it must supply about a tenth of a mixed loss's gradient.
-_SHIFT, _LEAST_SHARE = 0.2, 0.01
+_SHIFT = 0.2
+_LEAST_SHARE = 0.01
 _CERTAIN_LOGIT = 10.0
 
 
@@ -22,32 +23,45 @@ def find_objective(
     spec: ModuleSpec, label: int, *, of_numbers: bool
 ) -> Literal["prediction", "ranking", "retrieval"]:
     """Return the objective of the label with this index. Raises ModelOptionsError."""
-    torch, module = import_torch(), spec.create_module().train()
+    torch = import_torch()
+    module = spec.create_module().train()
     loss = ModuleLoss(spec, module)
     if "items" in loss.arguments:
         return "retrieval"
+
     with seeded_rng(0), torch.enable_grad():
         extras = spec.outputs(module, [*map(torch.tensor, spec.synthetic_inputs(len(_SLATES)))])[1]
 
     def evaluate(values: Any, logit: float = _LOG_ODDS) -> tuple[float, Any]:
+        """Return the loss and its gradient by this label's logits, if they all equal `logit`."""
         # Earlier labels are surely 1 and later ones 0, so that a funnel's loss reduces to this label's.
         labels = np.tile(np.arange(spec.labels) < label, (len(_SLATES), 1)).astype(np.float32)
         logits = torch.tensor(_CERTAIN_LOGIT * (2 * labels - 1))
-        labels[:, label], logits[:, label] = values, logit
+        labels[:, label] = values
+        logits[:, label] = logit
         targets = Targets(labels, np.ones_like(labels), _SLATES)
         with seeded_rng(0), torch.enable_grad():
             total = loss(logits.requires_grad_(), extras, targets)
         return total.item(), torch.autograd.grad(total, logits)[0][:, label]
 
-    mixed, gradient = evaluate(_POSITIONS == 0)
-    negative = evaluate(0)[0]
-    positive = evaluate(1)[0]
-    if negative == mixed == positive:
+    is_first = _POSITIONS == 0
+    mixed_loss, gradient = evaluate(is_first)
+    negative_loss, _ = evaluate(0)
+    positive_loss, _ = evaluate(1)
+    if negative_loss == mixed_loss == positive_loss:  # the loss ignores the label
         return "retrieval"
-    if not gradient.any():  # the loss uses only the extras, which cannot be shifted
-        return "prediction" if negative else "retrieval" if positive else "ranking"
+
+    # A loss that uses only the extras has no logits to shift, so judge it by the labels that it needs.
+    if not gradient.any():
+        if negative_loss:
+            return "prediction"
+        return "retrieval" if positive_loss else "ranking"
+
+    # A ranking loss does not change if all logits shift alike, whereas a prediction loss pulls them back.
     if of_numbers:  # a robust or quantile loss does not aim at the mean, so any pull counts
-        pulls = [abs(gradient.sum())]
+        pull = abs(gradient.sum())
     else:
-        pulls = [s * evaluate(_POSITIONS == 0, _LOG_ODDS + s * _SHIFT)[1].sum() for s in (-1, 1)]
-    return "ranking" if min(pulls) < _LEAST_SHARE * gradient.abs().sum() else "prediction"
+        _, too_low = evaluate(is_first, _LOG_ODDS - _SHIFT)
+        _, too_high = evaluate(is_first, _LOG_ODDS + _SHIFT)
+        pull = min(-too_low.sum(), too_high.sum())
+    return "ranking" if pull < _LEAST_SHARE * gradient.abs().sum() else "prediction"

@@ -88,8 +88,11 @@ class PyTorchModel(ModelOptions):
         from trilith.model.models.pytorch.loss import loss_arguments, warn_once
         from trilith.model.models.pytorch.module import import_class
 
-        if stored or self.raw_logits is not None:
-            return self.raw_logits is not False
+        if self.raw_logits is not None:
+            return self.raw_logits
+        if stored:
+            return True
+
         with suppress(Exception):  # building the model reports why the class cannot be imported
             has_loss = loss_arguments(import_class(self.module, folder)) is not None
             if has_loss and stored is not None:

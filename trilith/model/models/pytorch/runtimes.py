@@ -113,12 +113,17 @@ def start_runtime(spec: ModuleSpec) -> None:
 
 def get_runtime(spec: ModuleSpec) -> CheckedRuntime | None:
     """Return the runtime for a module's next batch, or None if PyTorch must run it. Never waits."""
-    if (module := _modules.get(spec)) is None:
+    module = _modules.get(spec)
+    if module is None:
         return None
-    if module.runtime is None and (stores := _stores[-1:]):
+
+    # The first batch looks for a stored graph. A slice is safe if another thread empties the list.
+    latest_store = _stores[-1:]
+    if module.runtime is None and latest_store:
         batches = next(module.batches)
-        if (may_export := batches in _EXPORT_AT_BATCHES) or batches == 1:
-            load = partial(module.load, stores[0], may_export=may_export)
+        may_export = batches in _EXPORT_AT_BATCHES
+        if may_export or batches == 1:
+            load = partial(module.load, latest_store[0], may_export=may_export)
             threading.Thread(target=load, name="onnx-graph", daemon=True).start()
     return module.runtime
 

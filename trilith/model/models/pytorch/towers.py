@@ -18,11 +18,15 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.models.pytorch.module import ModuleSpec
 
-_QUERY, _ITEM = "query_vectors", "item_vectors"
+_QUERY = "query_vectors"
+_ITEM = "item_vectors"
 _ADVICE = {
     _QUERY: "which depends on the item; read it in item_vectors() or forward()",
     _ITEM: "which is not stored with the item; declare it with attribute_of, or read it in query_vectors() or forward()",
 }
+# The size of the synthetic batch, and of its part that must give the same vectors when it runs alone.
+_CHECKED_EXAMPLES = 11
+_PART_EXAMPLES = 3
 
 
 class Tower:
@@ -37,12 +41,14 @@ class Tower:
         self._module = module
         self._method = method
         self._allowed = allowed
-        vectors = self._check(spec.synthetic_inputs(11, empty=()))
-        with_empty = self._check(spec.synthetic_inputs(11))
+
+        vectors = self._check(spec.synthetic_inputs(_CHECKED_EXAMPLES, empty=()))
+        with_empty = self._check(spec.synthetic_inputs(_CHECKED_EXAMPLES))
         if vectors.isfinite().all() and not with_empty.isfinite().all():
             raise spec.make_error(
                 f"returns NaN or infinity from {method}() for an empty history; divide by its length.clamp(min=1)"
             )
+
         self.size: int = vectors.shape[1]
         self.arrays = InputArrays(spec).restricted_to(allowed)
         self.spec = self.arrays.spec
@@ -55,21 +61,27 @@ class Tower:
         if n == 1:  # squeeze() would remove the batch dimension
             doubled = [torch.cat([tensor, tensor]) for tensor in tensors]
             return self(doubled, is_synthetic=is_synthetic)[:1]
+
         x = ContextInputs(self.spec.inputs(tensors, is_synthetic=is_synthetic), method)
         with self.spec.translate_errors(f"failed in {method}()"), torch.no_grad():
             vectors = getattr(self._module, method)(x)
         if others := x.read - self._allowed:
             raise self.spec.make_error(f"reads {min(others)} in {method}(), {_ADVICE[method]}")
+
         shape = [*vectors.shape] if torch.is_tensor(vectors) else type(vectors).__name__
-        if shape[:-1] != [n] or not shape[-1]:
+        is_matrix_of_vectors = shape[:-1] == [n] and shape[-1]
+        if not is_matrix_of_vectors:
             raise self.spec.make_error(
                 f"returned {shape} from {method}() for {n} examples; return a tensor of shape [{n}, size]"
             )
         return vectors.float()
 
     def _check(self, arrays: Sequence[Any]) -> Any:
-        vectors, first = (self([import_torch().tensor(a[:n]) for a in arrays]) for n in (None, 3))
-        if first.shape[1] != vectors.shape[1] or not are_close(vectors[:3], first):
+        """Return the vectors of a batch, after checking that each depends only on its own example."""
+        torch = import_torch()
+        vectors = self([torch.tensor(array) for array in arrays])
+        part = self([torch.tensor(array[:_PART_EXAMPLES]) for array in arrays])
+        if part.shape[1] != vectors.shape[1] or not are_close(vectors[:_PART_EXAMPLES], part):
             raise self.spec.make_error(
                 f"returns vectors from {self._method}() that are random or depend on the other examples; "
                 "use nn.Dropout, and do not normalize over dimension 0"
@@ -87,6 +99,7 @@ def build_towers(
         if callable(getattr(type(module), _ITEM, None)):  # a ranker may have a helper of this name
             warn_once(f"{spec.path} has no {_QUERY}(self, x), so Recommend ignores {_ITEM}()")
         return None
+
     of_query, of_item = _split_features(features)
     query = Tower(spec, module, _QUERY, of_query)
     item = Tower(spec, module, _ITEM, of_item)
@@ -101,11 +114,25 @@ def _split_features(spec: FeatureSpec) -> tuple[set[str], set[str]]:
     """Return the features that depend only on the context, and those that depend only on the item."""
     item = {f.name for f in spec.features if spec.recommended in (f.name, f.attribute_of)}
     query = {f.name for f in spec.input_features} - item
-    keys = {f.name: f.of for f in spec.features if isinstance(f, Cross)}
-    keys |= {f.name: (f.by,) for f in spec.features if isinstance(f, History)}
-    counted = spec.statistics.inputs if spec.statistics else ()
-    keys |= {f.name: f.of.of for f in counted if not (f.context or f.of.after)}
-    for name, members in keys.items():
+
+    # A derived feature belongs to a side only if all its sources do.
+    for name, sources in _feature_sources(spec).items():
         for side in (query, item):
-            (side.add if side.issuperset(members) else side.discard)(name)
+            if side.issuperset(sources):
+                side.add(name)
+            else:
+                side.discard(name)
     return query, item
+
+
+def _feature_sources(spec: FeatureSpec) -> dict[str, tuple[str, ...]]:
+    """Return the features that determine each cross, history and statistic."""
+    sources = {f.name: f.of for f in spec.features if isinstance(f, Cross)}
+    sources |= {f.name: (f.by,) for f in spec.features if isinstance(f, History)}
+    if spec.statistics:
+        for statistic in spec.statistics.inputs:
+            counter = statistic.of
+            # A statistic that reads the slate or the user's last action belongs to neither side.
+            if not (statistic.context or counter.after):
+                sources[statistic.name] = counter.of
+    return sources

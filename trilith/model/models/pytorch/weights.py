@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 _LEAST_BORROWED = 1 << 19
 # The PyTorch functions that write into a tensor, or that expose its memory to other libraries.
 _WRITES = re.compile(
-    r".*[^_]_(\..*)?|numpy|data_ptr|.*storage|__(set|array|dlpack).*|__i(add|sub|mul|\w*div|mod|pow)__"
+    r".*[^_]_(\..*)?"  # in-place operations, such as add_ and add_.Tensor
+    r"|numpy|data_ptr|.*storage"
+    r"|__(set|array|dlpack).*"
+    r"|__i(add|sub|mul|\w*div|mod|pow)__"  # operators such as +=
 )
 _may_write = cache(_WRITES.fullmatch)
 _WRITING_OPTIONS = ("out", "inplace", "max_norm")
@@ -50,6 +53,7 @@ class ModuleWeights:
         self._borrowed = self._find_borrowable() if self.size >= _LEAST_BORROWED else set()
         # The parameter that borrowed each address.
         self._borrowers: dict[int, str] = {}
+
         self.initial: dict[str, F32] = {}
         for name, parameter in self._parameters.items():
             array = parameter.numpy(force=True)
@@ -62,7 +66,8 @@ class ModuleWeights:
         """Move the module to a torch.device. PyTorch may replace the parameters when it does."""
         if device.type != "cpu":
             self._module.to(device)
-            self._parameters, self._borrowed = self._find_parameters(), set()
+            self._parameters = self._find_parameters()
+            self._borrowed = set()
             if self._parameters.keys() != self.initial.keys():
                 raise ValueError("this device unties shared parameters; share their layer instead")
 
@@ -94,14 +99,20 @@ class ModuleWeights:
         """Differentiate a scalar by `leaves` and by the trained parameters. The caller may modify the results."""
         if self._borrowed:
             keep_freed_memory()  # otherwise each batch's gradients fault in new pages
+
         autograd = self._torch.autograd
-        trained = {n: p for n, p in self._parameters.items() if p.requires_grad and p.numel()}
+        trained = {
+            name: parameter
+            for name, parameter in self._parameters.items()
+            if parameter.requires_grad and parameter.numel()
+        }
         tensors = [*leaves, *trained.values()]
         ends = [objective, *tensors]
         if self._borrowers:  # given tensors, grad() would run backward hooks outside the guard
             ends = [*map(autograd.graph.get_gradient_edge, ends)]
         with self.guard():
             gradients = autograd.grad(ends[:1], ends[1:], allow_unused=True)
+
         arrays = []
         seen = set()
         for tensor, gradient in zip(tensors, gradients, strict=True):
@@ -132,16 +143,23 @@ class ModuleWeights:
         layers = [*self._module.modules()]
         if any(map(has_compiled_code, layers)):
             return set()  # the guard does not see its operations
+
+        # Collect the layers' attributes, and the contents of their dicts and lists.
         kept = [value for layer in layers for value in vars(layer).values()]
         kept += [item for value in kept if isinstance(value, dict) for item in value.values()]
         kept += [item for value in kept if isinstance(value, list | tuple) for item in value]
-        users = Counter(map(_address, set(filter(torch.is_tensor, kept))))
+
+        tensors_at_address = Counter(map(_address, set(filter(torch.is_tensor, kept))))
         matrices = {n: p for n, p in self._parameters.items() if p.ndim > 1 and p.numel()}
-        return {name for name, matrix in matrices.items() if users[_address(matrix)] == 1}
+        return {
+            name for name, matrix in matrices.items() if tensors_at_address[_address(matrix)] == 1
+        }
 
     def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         options = map(kwargs.get, _WRITING_OPTIONS)
-        if _may_write(func.__name__) or any(o is not None and o is not False for o in options):
+        if _may_write(func.__name__) or any(
+            option is not None and option is not False for option in options
+        ):
             self._copy_borrowed([*args, *kwargs.values()])
         return func(*args, **kwargs)
 
@@ -150,25 +168,33 @@ class ModuleWeights:
         for value in values:
             if isinstance(value, list | tuple):
                 self._copy_borrowed(value)
-            elif self._torch.is_tensor(value) and (name := self._borrowers.get(_address(value))):
-                parameter = self._parameters[name]
-                if name in self._borrowed:
-                    self._borrowed.remove(name)
-                    parameter.data = parameter.data.clone()
-                layout = value.shape, value.stride(), value.storage_offset()
-                value.data = parameter.data.view(value.dtype).as_strided(*layout)
+            elif self._torch.is_tensor(value):
+                name = self._borrowers.get(_address(value))
+                if name is not None:
+                    self._move_view(value, name)
+
+    def _move_view(self, view: Any, name: str) -> None:
+        """Give a parameter its own copy of its values, and point a view of the borrowed memory at that copy."""
+        parameter = self._parameters[name]
+        if name in self._borrowed:
+            self._borrowed.remove(name)
+            parameter.data = parameter.data.clone()
+
+        layout = view.shape, view.stride(), view.storage_offset()
+        view.data = parameter.data.view(view.dtype).as_strided(*layout)
 
 
 def has_compiled_code(layer: Any) -> bool:
     """Return whether a layer, its class or its file has a result of torch.jit or torch.compile()."""
     jit = import_torch().jit
     scopes = (layer, type(layer), inspect.getmodule(type(layer)) or layer)
-    return any(
-        issubclass(type(value), jit.ScriptModule | jit.ScriptFunction)
-        or (type(value) is FunctionType and "get_compiler_config" in vars(value))
-        for scope in scopes
-        for value in (scope, *vars(scope).values())
-    )
+    for scope in scopes:
+        for value in (scope, *vars(scope).values()):
+            is_scripted = issubclass(type(value), jit.ScriptModule | jit.ScriptFunction)
+            is_compiled = type(value) is FunctionType and "get_compiler_config" in vars(value)
+            if is_scripted or is_compiled:
+                return True
+    return False
 
 
 def _address(tensor: Any) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.model.model import BUFFER
 from trilith.model.models.pytorch.changes.biases import bias_shifts
@@ -21,6 +21,14 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.version import Version
 
 _DECLARE = "if that follows from the features, declare its inputs in the module's feature_axes"
+
+
+class _Doubts(NamedTuple):
+    """The paired variables whose stored weights may not fit, by what happens to them."""
+
+    guessed: list[str]  # their match stands if the logits stay the same
+    replaced: list[str]  # another layer has taken their number, so they start fresh
+    unfit: list[str]  # they need a reset
 
 
 class MovePlanner:
@@ -46,22 +54,13 @@ class MovePlanner:
         for name, match in self._matches.items():
             moves[name] = Move(self._sources[name], match.axes)
 
-        # A guessed match stands if the logits stay the same. An unfit variable needs a reset.
-        guessed = []
-        unfit = []
-        for name in self._doubtful_variables():
-            if edit.is_rearranged and self._is_traced(name):
-                guessed.append(name)
-            elif self._has_unpaired and self._is_resized(name) and not edit.is_rearranged:
-                moves[name] = FRESH  # another layer has taken its number
-            else:
-                unfit.append(name)
+        doubts = self._classify_doubts()
+        moves |= dict.fromkeys(doubts.replaced, FRESH)
 
         removed_inputs = self._removed_inputs()
         trial = Trial(self._old, self._new, edit, moves)
         zeroed, difference, unweighted = trial.run(removed_inputs)
-        if difference:
-            unfit += guessed
+        unfit = doubts.unfit + doubts.guessed if difference else doubts.unfit
 
         for name, indexes in zeroed.items():
             # If the logits change anyway, a new layer of zeros might cut off all inputs.
@@ -86,6 +85,18 @@ class MovePlanner:
             has_other_layers=bool(new_layers or (removed_layers and difference)),
             shifts=shifts if removed_inputs else None,
         )
+
+    def _classify_doubts(self) -> _Doubts:
+        is_rearranged = self._edit.is_rearranged
+        doubts = _Doubts(guessed=[], replaced=[], unfit=[])
+        for name in self._doubtful_variables():
+            if is_rearranged and self._is_traced(name):
+                doubts.guessed.append(name)
+            elif self._has_unpaired and self._is_resized(name) and not is_rearranged:
+                doubts.replaced.append(name)
+            else:
+                doubts.unfit.append(name)
+        return doubts
 
     def _match_variables(self) -> dict[str, VariableMatch]:
         edit = self._edit

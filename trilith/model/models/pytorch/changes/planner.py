@@ -1,4 +1,15 @@
-"""Plan how a stored module's tensors move into a changed module (docs/design/pytorch.md#changes)."""
+"""Plan how a stored module's tensors move into a changed module (docs/design/pytorch.md#changes).
+
+Two traces do not show for certain which stored tensor belongs where. So the planner makes an assumption, plans the
+moves, and replays both modules to compare their logits. Four functions, each of which calls the next, make one
+assumption each, and have one alternative for when it fails.
+
+function                  assumes that                            and otherwise
+plan_change               output weights follow reordered labels  leaves them in place, and reports a difference
+_plan_edit                random-looking buffers are layers       treats them as constants
+_plan_with_frozen_layers  buffers have kept their names           lets them follow their renamed layers
+_plan_variables           equal names mean the same variable      pairs variables by how the module uses them
+"""
 
 from __future__ import annotations
 
@@ -60,6 +71,7 @@ def plan_change(
         kept = kept_buffers(old, new, edit, sources)
         change = _with_buffers(ModuleChange(moves=moves), new, kept)
 
+    # If all weights fit once the labels' order is ignored, that order is the only problem, so report it as such.
     if change.unfit and labels and labels.is_permutation:
         in_place = plan_change(stored, job, renamed, None, reset)
         if not in_place.unfit:
@@ -71,11 +83,20 @@ def plan_change(
 def _plan_edit(old: Trace, new: Trace, edit: JobEdit) -> ModuleChange:
     """Plan a change of more than names."""
     random = random_float_buffers(old, new)
-    if irregular := irregular_buffers(old, new, edit):
+
+    # These buffers only look random. They move like weights if that keeps the logits.
+    irregular = irregular_buffers(old, new, edit)
+    if irregular:
         change = _plan_with_frozen_layers(old, new, edit, random | irregular)
-        if not (change.difference or change.unfit):
+        if _is_exact(change):
             return change
+
     return _plan_with_frozen_layers(old, new, edit, random)
+
+
+def _is_exact(change: ModuleChange) -> bool:
+    """Return whether all stored weights fit, and the logits stay the same."""
+    return not (change.difference or change.unfit)
 
 
 def _plan_with_frozen_layers(
@@ -86,11 +107,12 @@ def _plan_with_frozen_layers(
     new = new.with_variables(frozen_layers)
     old_version = Version(old, edit, is_stored=True)
 
-    # The owners depend on the values of index buffers, so buffers are paired first, by their names.
-    assumed = with_kept_values(new, old, kept_buffers(old, new, edit, {}))
+    # Pairing the variables needs the values of index buffers, which decide what each layer reads. So first assume
+    # that each buffer keeps the values stored under its name.
+    assumed = with_kept_values(new, old, kept_buffers(old, new, edit, sources={}))
     change = _plan_variables(old_version, Version(assumed, edit, is_stored=False), edit)
 
-    # If a layer turns out to have another name, its buffers follow it.
+    # If a layer turns out to be renamed, its buffers follow it. Plan again if that gives them other values.
     sources = {name: move.source for name, move in change.moves.items() if move.source}
     kept = kept_buffers(old, new, edit, sources)
     corrected = with_kept_values(new, old, kept)
@@ -107,14 +129,17 @@ def _plan_variables(old: Version, new: Version, edit: JobEdit) -> ModuleChange:
     by_name = pair_by_name(old, new, edit, {})
     sources = pair_by_use(old, new, edit, by_name)
     change = MovePlanner(old, new, edit, sources).plan()
-    if not (change.difference or change.unfit):
+    if _is_exact(change):
         return change
 
+    # The names may mislead, as when a layer is inserted into a Sequential and renumbers the later ones.
     other_sources = pair_by_name(old, new, edit, pair_by_use(old, new, edit, {}))
     if other_sources != sources:
         other = MovePlanner(old, new, edit, other_sources).plan()
-        if not (other.difference or other.unfit):
+        if _is_exact(other):
             return other
+
+    # Neither pairing is exact, so report the problems of the one by names.
     return change
 
 
