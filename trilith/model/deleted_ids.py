@@ -37,11 +37,15 @@ if TYPE_CHECKING:
 
 # The tables whose keys are hashes of a user and an item, and those that list these users and items.
 PAIR_TABLES = SEEN, CLICKED, TRAILS
-USER_TABLES, ITEM_TABLES = (USERS, VIEWS, LOGINS), (ITEMS, OUTCOMES)
-_IDENTITY, _NONE = np.uint64(IDENTITY_MASK), np.empty(0, np.uint64)
+USER_TABLES = (USERS, VIEWS, LOGINS)
+ITEM_TABLES = (ITEMS, OUTCOMES)
+_IDENTITY = np.uint64(IDENTITY_MASK)
+_NONE = np.empty(0, np.uint64)
 # A guest's trail has event numbers in place of items.
 _TRAIL_EVENTS = 1 << 16
-_CHUNK_KEYS, _CHUNK_USERS = 1 << 18, 1 << 11
+# Keys are produced in chunks, which bounds their memory.
+_CHUNK_KEYS = 1 << 18
+_CHUNK_USERS = 1 << 11
 
 
 def deleted_fids(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
@@ -59,8 +63,10 @@ def computed_id_sources(features: FeatureSpec) -> Iterator[tuple[str, str]]:
     inputs = {column.name: column.of for column in features.computed}
     sources = [feature for feature in features.features if isinstance(feature, Categorical)]
     for feature in features.features:
-        if isinstance(feature, Categorical | MultiValued) and (of := inputs.get(feature.column)):
-            yield from ((feature.name, source.name) for source in sources if source.column in of)
+        if isinstance(feature, Categorical | MultiValued):
+            for source in sources:
+                if source.column in inputs.get(feature.column, ()):
+                    yield feature.name, source.name
 
 
 def ids_read_as_numbers(features: FeatureSpec) -> Iterator[tuple[Numeric, str]]:
@@ -76,8 +82,10 @@ def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     fids = deleted_fids(features, ids)
     keys = [fids, hidden_item_fids(fids)]
     slots = {feature.name: feature.slot for feature in features.fid_features}
-    for name, salt in (key for enricher in features.enrichers for key in enricher.salted_keys):
-        keys.append(fids[fids & ~_IDENTITY == slot_prefix(name, slots[name])] ^ salt)
+    for enricher in features.enrichers:
+        for name, salt in enricher.salted_keys:
+            is_in_slot = (fids & ~_IDENTITY) == slot_prefix(name, slots[name])
+            keys.append(fids[is_in_slot] ^ salt)
     if features.pair_counts is not None:
         keys.append(label_count_keys(fids))
     return np.unique(np.concatenate(keys))
@@ -85,7 +93,7 @@ def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
 
 def label_count_keys(fids: U64) -> U64:
     """Return the keys of the pair counts that have a single ID."""
-    return fids & ~_IDENTITY | mix64(mix64(fids)) & _IDENTITY
+    return (fids & ~_IDENTITY) | (mix64(mix64(fids)) & _IDENTITY)
 
 
 def purge_steps(
@@ -105,21 +113,27 @@ def purge_steps(
 def _pair_row_keys(
     fids: U64, items: Iterable[U64], tables: Collection[str], read: Callable[[str, U64], list[F32]]
 ) -> Iterator[U64]:
-    unlisted = [_NONE]
+    """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
+    has_trails = TRAILS in tables
+    history_tables = [
+        history for pairs, history in ((SEEN, USERS), (CLICKED, VIEWS)) if pairs in tables
+    ]
+
+    incomplete = [_NONE]  # the users whose histories lack some of their items
     for users in np.array_split(fids, len(fids) // _CHUNK_USERS + 1):
-        for pairs, history in ((SEEN, USERS), (CLICKED, VIEWS)):
-            for rows in read(history, users) if pairs in tables else ():
-                listed = Requests.from_rows(users, np.zeros(len(users)), rows.copy())
-                has_item = listed.items >= 0
-                yield _pair_keys(users.repeat(has_item.sum(axis=1)), listed.items[has_item])
-                if TRAILS in tables:
-                    counts = np.minimum(listed.events, _TRAIL_EVENTS)
-                    numbers = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
-                    yield _pair_keys(users.repeat(counts), numbers)
-                unlisted.append(users[listed.forgotten > 0])
-        if TRAILS in tables:  # a login empties the guest's history
-            unlisted += [users[rows.view(np.uint32).any(axis=1)] for rows in read(LOGINS, users)]
-    users = np.unique(np.concatenate(unlisted))
+        for table in history_tables:
+            for rows in read(table, users):
+                histories = Requests.from_rows(users, np.zeros(len(users)), rows.copy())
+                has_item = histories.items >= 0
+                yield _pair_keys(users.repeat(has_item.sum(axis=1)), histories.items[has_item])
+                if has_trails:
+                    yield _trail_keys(users, histories.events)
+                incomplete.append(users[histories.forgotten > 0])
+        if has_trails:  # a login empties the guest's history
+            incomplete += [users[rows.view(np.uint32).any(axis=1)] for rows in read(LOGINS, users)]
+
+    # Pair those users with every item, and with every event number.
+    users = np.unique(np.concatenate(incomplete))
     trail = np.arange(_TRAIL_EVENTS if TRAILS in tables else 1, dtype=np.uint64)
     others = np.unique(np.concatenate([trail, *items]) & _IDENTITY).astype(np.int64)
     step = max(1, _CHUNK_KEYS // len(others))
@@ -127,8 +141,15 @@ def _pair_row_keys(
         yield _pair_keys(users[first : first + step, None], others).ravel()
 
 
+def _trail_keys(guests: U64, events: I64) -> U64:
+    """Return the keys of the events 0 to events[i] - 1 of each guest i."""
+    counts = np.minimum(events, _TRAIL_EVENTS)
+    starts = counts.cumsum() - counts
+    return _pair_keys(guests.repeat(counts), np.arange(counts.sum()) - starts.repeat(counts))
+
+
 def _pair_keys(users: U64, items: I64) -> U64:
-    return hash_id_pairs(users, items) | users & ~_IDENTITY
+    return hash_id_pairs(users, items) | (users & ~_IDENTITY)
 
 
 def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool:
@@ -136,7 +157,8 @@ def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool
     rows = InputRows(columns, np.zeros(columns.num_rows, np.int64))
     mask = np.zeros(rows.size, np.bool_)
     for name in filter(rows.has_typed_column, ids):
-        for rules in (rows.missing, MissingStrings(rounds_fractions=True)):  # for either recipe
+        # A model may hash fractions with or without rounding, depending on its recipe.
+        for rules in (rows.missing, MissingStrings(rounds_fractions=True)):
             fids = column_fids(np.uint64(0), rows.id_column(name, name), rules)
             mask |= is_among(fids, ids[name])
     return mask

@@ -85,22 +85,26 @@ def explain(
             f"cannot explain an example with {masked.occurrences:,} IDs: with {n} features, the limit "
             f"is {_MOST_IN_ALL // (n + 1):,}; send shorter lists"
         )
+
     corners = np.stack([np.zeros(n, np.bool_), np.ones(n, np.bool_)])
     baseline, logit = masked.logits(corners).tolist()
     alone = masked.logits(np.eye(n, dtype=np.bool_)) - baseline
+
     rng = np.random.default_rng(seed)
     total = np.zeros(n)
     orders = min(orders, affordable, max(1, _MOST_OCCURRENCES // max(1, n * n)))
     # places[order, feature] is the step at which the feature is added.
     places = np.stack([rng.permutation(n) for _ in range(orders)])
     places = np.concatenate([places, n - 1 - places])
+
     at_once = max(1, _AT_ONCE // ((n + 1) * masked.occurrences))
     for begin in range(0, len(places), at_once):
-        some = places[begin : begin + at_once]
-        mask = some[:, None, :] < np.arange(n + 1)[None, :, None]
+        chunk = places[begin : begin + at_once]
+        mask = chunk[:, None, :] < np.arange(n + 1)[None, :, None]
         moves = np.diff(masked.logits(mask.reshape(-1, n)).reshape(-1, n + 1))
-        total += np.take_along_axis(moves, some, axis=1).sum(axis=0)
+        total += np.take_along_axis(moves, chunk, axis=1).sum(axis=0)
     total /= 2 * orders
+
     return Explanation(
         logit=logit,
         baseline=baseline,
@@ -138,40 +142,44 @@ class _MaskedPredictor:
             for table, rows in inputs.rows.items()
         }
 
-    def logits(self, there: Bool) -> F64:
+    def logits(self, is_present: Bool) -> F64:
         """Return the logits (float64[k]) for k masks of present features (bool[k, features])."""
         step = max(1, _MOST_OCCURRENCES // self.occurrences)
-        parts = [self._forward(there[at : at + step]) for at in range(0, len(there), step)]
+        parts = [
+            self._forward(is_present[at : at + step]) for at in range(0, len(is_present), step)
+        ]
         return np.concatenate(parts).astype(np.float64)
 
-    def _forward(self, there: Bool) -> F32:
-        size = len(there)
+    def _forward(self, is_present: Bool) -> F32:
+        size = len(is_present)
         batch = select_rows(self._inputs.batch, np.zeros(size, np.int64))
-        known = np.repeat(there[:, len(self._fields) :], self._sizes, axis=1)
+        known = np.repeat(is_present[:, len(self._fields) :], self._sizes, axis=1)
         columns = {
             field.name: _mask_ids(
-                self._inputs.batch.columns[field.name], field.slot, there[:, number]
+                self._inputs.batch.columns[field.name], field.slot, is_present[:, number]
             )
             for number, field in enumerate(self._fields)
         }
         dense = np.where(known, batch.dense, self._unknown_inputs)
         batch = replace(batch, columns=columns, dense=dense)
+
         lookups = {}
         for table, lookup in self._inputs.lookups.items():
             inverse = dict(lookup.inverse)
             unknown = len(lookup.fids)
             for number, field in enumerate(self._fields):
                 if field.table == table:
-                    own = lookup.inverse[field.name]
-                    places = np.where(there[:, number, None], own[None, :], unknown)
+                    field_rows = lookup.inverse[field.name]
+                    places = np.where(is_present[:, number, None], field_rows[None, :], unknown)
                     inverse[field.name] = places.reshape(-1)
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
+
         logits = self._model.forward(Inputs(batch, lookups, self._rows, self._inputs.dense))
         return logits.copy()
 
 
-def _mask_ids(column: FidColumn, slot: int, there: Bool) -> FidColumn:
-    """Repeat one example's IDs once per entry of `there` (bool[k]), as unknown IDs for the False entries."""
+def _mask_ids(column: FidColumn, slot: int, is_present: Bool) -> FidColumn:
+    """Repeat one example's IDs once per entry of `is_present` (bool[k]), as unknown IDs for the False entries."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
-    fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)
-    return replace(column.repeat(len(there)), fids=fids)
+    fids = np.where(is_present[:, None], column.fids[None, :], unknown).reshape(-1)
+    return replace(column.repeat(len(is_present)), fids=fids)

@@ -103,6 +103,9 @@ class PackedColumns(Mapping[str, FidColumn]):
     The IDs that example i has in column c begin at fids[starts[c] + offsets[lines[c], i]]. Slices and selections
     share `fids`, and a feature's FidColumn is a view that is made on first use.
 
+    For example, two examples with the users u0 and u1 and the tags [a] and [b, c] are packed as
+    fids = [u0, u1, a, b, c], starts = [0, 2], lines = [0, 1] and offsets = [[0, 1, 2], [0, 1, 3]].
+
     offsets: int64[lines, size + 1]. Line 0 rises in steps of 1, and serves all columns with one ID per example.
     is_compact: Whether `fids` has only the IDs of these columns, in their order.
     weighted: The columns that have weights, which are also kept whole.
@@ -150,6 +153,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         if isinstance(columns, PackedColumns):
             return columns if names is None else columns.select(names)
         names = tuple(columns) if names is None else names
+
         fids = [_NO_FIDS]
         starts = [0]
         lines = []
@@ -160,9 +164,12 @@ class PackedColumns(Mapping[str, FidColumn]):
                 raise ValueError(f"column {name!r} does not have the IDs of {size} examples")
             fids.append(column.fids)
             starts.append(starts[-1] + len(column.fids))
-            lines.append(0 if column.offsets is None else len(offsets))
-            if column.offsets is not None:
+            if column.offsets is None:
+                lines.append(0)
+            else:
+                lines.append(len(offsets))
                 offsets.append(column.offsets)
+
         places = np.array(starts[:-1], np.int64), np.array(lines, np.int64), np.array(offsets)
         weighted = {name: columns[name] for name in names if columns[name].weights is not None}
         return PackedColumns(names, np.concatenate(fids), *places, weighted, is_compact=True)
@@ -177,6 +184,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         zeros = np.zeros(count, np.int64)
         if column.offsets is None:
             return PackedColumns(names, column.fids, firsts, zeros, steps, is_compact=True)
+
         offsets = np.concatenate([steps, column.offsets[firsts[:, None] + steps]])
         lines = np.arange(1, count + 1)
         return PackedColumns(names, column.fids, zeros, lines, offsets, is_compact=True)
@@ -187,17 +195,20 @@ class PackedColumns(Mapping[str, FidColumn]):
         parts = [part for part in parts if part.names] or parts
         if len(parts) == 1:
             return parts[0].select(names)
+
         starts = []
         lines = []
         offsets = [np.arange(parts[0].size + 1)[None]]
         fid_count = line_count = 0
         for part in parts:
             is_list = part.lines > 0
+            # Line 0 of a slice does not begin at 0, but that of the result does.
             starts.append(part.starts + np.where(is_list, 0, part.offsets[0, 0]) + fid_count)
             lines.append(part.lines + line_count * is_list)
             offsets.append(part.offsets[1:])
             fid_count += len(part.fids)
             line_count += len(part.offsets) - 1
+
         return PackedColumns(
             tuple(name for part in parts for name in part.names),
             np.concatenate([part.fids for part in parts]),
@@ -226,15 +237,20 @@ class PackedColumns(Mapping[str, FidColumn]):
         """Return a view of the named columns, in that order."""
         if names == self.names:
             return self
-        at = _positions(self.names, names)
-        places = self.starts[at], self.lines[at], self.offsets
-        weighted = self.weighted and {n: c for n, c in self.weighted.items() if n in names}
-        return PackedColumns(names, self.fids, *places, weighted)
+        positions = _positions(self.names, names)
+        weighted = self.weighted
+        if weighted:
+            weighted = {name: column for name, column in weighted.items() if name in names}
+        return PackedColumns(
+            names, self.fids, self.starts[positions], self.lines[positions], self.offsets, weighted
+        )
 
     def slice(self, rows: slice) -> PackedColumns:
         """Return a view of a contiguous range of examples."""
         offsets = self.offsets[:, rows.start : rows.stop + 1]
-        weighted = self.weighted and {n: c.slice(rows) for n, c in self.weighted.items()}
+        weighted = self.weighted
+        if weighted:
+            weighted = {name: column.slice(rows) for name, column in weighted.items()}
         return PackedColumns(self.names, self.fids, self.starts, self.lines, offsets, weighted)
 
     def take(self, rows: I64) -> PackedColumns:
@@ -269,9 +285,9 @@ class PackedColumns(Mapping[str, FidColumn]):
     def __getitem__(self, name: str) -> FidColumn:
         view = self._views.get(name)
         if view is None:
-            at = self._position_of[name]
-            start = self.starts.item(at)
-            line = self.lines.item(at)
+            position = self._position_of[name]
+            start = self.starts.item(position)
+            line = self.lines.item(position)
             begin = self.offsets.item(line, 0)
             end = self.offsets.item(line, -1)
             offsets = self.offsets[line] - begin if line else None
@@ -291,7 +307,7 @@ class PackedColumns(Mapping[str, FidColumn]):
 
 @lru_cache(maxsize=256)
 def _position_by_name(names: tuple[str, ...]) -> dict[str, int]:
-    return {name: at for at, name in enumerate(names)}
+    return {name: position for position, name in enumerate(names)}
 
 
 @lru_cache(maxsize=256)

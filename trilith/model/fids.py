@@ -112,6 +112,7 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USU
         return np.full(len(column), missing_fid(prefix), np.uint64)
     else:
         fids = _text_fids(prefix, column, missing)
+
     numbers = missing_integer_identities(missing)
     if len(numbers):
         fids[np.isin(fids, numbers | prefix)] = missing_fid(prefix)
@@ -125,10 +126,10 @@ def missing_fid(prefix: np.uint64) -> np.uint64:
 
 def is_anonymous(fids: U64) -> Bool:
     """Return a mask of the feature IDs that stand for a missing value or a placeholder like "undefined"."""
-    known = _anonymous_identities()
+    anonymous = _anonymous_identities()
     identities = fids & np.uint64(IDENTITY_MASK)
-    found: Bool = known.take(known.searchsorted(identities), mode="clip") == identities
-    return found
+    is_listed: Bool = anonymous.take(anonymous.searchsorted(identities), mode="clip") == identities
+    return is_listed
 
 
 @cache
@@ -152,15 +153,20 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingStrings) -> U6
     fids = np.empty(n, np.uint64)
     if n == 0:
         return fids
-    other = np.empty(n, np.bool_)
+
+    needs_python = np.empty(n, np.bool_)
     starts, text = text_buffers(column)
-    others = texts_to_fids(starts, text, prefix, missing_fid(prefix), aliases(missing), fids, other)
+    python_count = texts_to_fids(
+        starts, text, prefix, missing_fid(prefix), aliases(missing), fids, needs_python
+    )
     if column.null_count:  # the text buffer of a null need not be empty
         absent = null_mask(column)
         fids[absent] = missing_fid(prefix)
-        other &= ~absent
-    if others:
-        rows = np.flatnonzero(other)
+        needs_python &= ~absent
+
+    # The kernel leaves the strings that may not be canonical to Python.
+    if python_count:
+        rows = np.flatnonzero(needs_python)
         distinct, codes = dictionary_encode(take_rows(column, rows))
         identities = [_to_identity(missing.canonical(str(text))) for text in distinct.to_pylist()]
         fids[rows] = np.array(identities, np.uint64)[codes] | prefix
@@ -178,20 +184,24 @@ def missing_integer_identities(missing: MissingStrings) -> U64:
 @cache
 def aliases(missing: MissingStrings) -> U64:
     """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs."""
-    means = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
-    gone = {_to_identity(missing.canonical(text)) for text in missing.texts if text}
-    means = {word: MISSING_IDENTITY if value in gone else value for word, value in means.items()}
-    means |= dict.fromkeys(gone, MISSING_IDENTITY)
-    if 2 * len(means) > ALIAS_SLOTS:
+    standard_of = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
+    markers = {_to_identity(missing.canonical(text)) for text in missing.texts if text}
+    standard_of = {
+        word: MISSING_IDENTITY if value in markers else value for word, value in standard_of.items()
+    }
+    standard_of |= dict.fromkeys(markers, MISSING_IDENTITY)
+    if 2 * len(standard_of) > ALIAS_SLOTS:
         raise FeatureError(
             "missing",
-            f"the list of missing-value strings is too long ({len(means)}); list at most "
+            f"the list of missing-value strings is too long ({len(standard_of)}); list at most "
             f"{ALIAS_SLOTS // 2 - 4}",
         )
+
+    # The table has pairs of a key and a value, and uses linear probing.
     table = np.zeros(2 * ALIAS_SLOTS, np.uint64)
-    for word, value in means.items():
-        at = word % ALIAS_SLOTS
-        while table[2 * at]:
-            at = (at + 1) % ALIAS_SLOTS
-        table[2 * at : 2 * at + 2] = word, value
+    for word, value in standard_of.items():
+        slot = word % ALIAS_SLOTS
+        while table[2 * slot]:
+            slot = (slot + 1) % ALIAS_SLOTS
+        table[2 * slot : 2 * slot + 2] = word, value
     return table

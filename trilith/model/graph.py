@@ -148,9 +148,11 @@ class PaddedField(NamedTuple):
 
     def pool(self, pooling: str) -> Value:
         """Return the pooled rows, [n, width]."""
-        total = (self.rows * self.weights.expand_dims(2) if self.weights else self.rows).sum(1)
+        rows = self.rows * self.weights.expand_dims(2) if self.weights else self.rows
+        total = rows.sum(1)
         if pooling not in ("mean", "sqrtn"):
             return total
+
         scale = self.mean_pooling_weight
         if self.weights:
             sums = self.weights.apply("ReduceL1" if pooling == "mean" else "ReduceSumSquare", [1])
@@ -184,6 +186,7 @@ class GraphInputs(NamedTuple):
             if field.pooling is None:
                 rows[name] = graph.add_input(f"rows:{name}", np.float32, width)
                 continue
+
             longest = field.longest or f"longest:{name}"
             lists[name] = PaddedField(
                 graph.add_input(f"rows:{name}", np.float32, longest, width),
@@ -200,8 +203,8 @@ class GraphInputs(NamedTuple):
             raise ModelError(
                 "this model does not support ONNX export; export it with --format parquet"
             )
-        found: Value = write(self)
-        return found
+        logits: Value = write(self)
+        return logits
 
     def stack_fields(self, layout: FeatureLayout) -> Value:
         """Stack the rows of all fields into [n, fields, width]."""

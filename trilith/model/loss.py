@@ -27,11 +27,15 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers.links import Link
 
 _ONE = np.float32(1)
+# The entries of the label statistics. Only numeric labels have a spread: their variance or dispersion.
+_COUNT, _MEAN, _SPREAD = range(3)
 # The number of labels after which running statistics start to forget. It is large, for a precise mean.
 _HORIZON = 1e6
 # Clamps the base rate to log odds of about ±14, as in ps.kernels.losses.
 _LEAST_RATE = 1e-6
+# Keeps the logarithm of a mean label finite.
 _LEAST_MEAN = 1e-12
+# In the estimate of the dispersion, a prediction counts as at least this share of the mean.
 _LEAST_SHARE = 0.1
 # Clamps errors (at most 1 for logistic loss). A tighter bound would underestimate heavy-tailed means.
 _LARGEST_ERROR = np.float32(4)
@@ -85,7 +89,9 @@ class Loss:
     @property
     def stacked_labels(self) -> list[str]:
         """The labels that pair counts and a stacked regression can correct."""
-        return self.logistic_labels if self.heads else self.logistic_labels or self.numeric_labels
+        if self.heads or self.logistic_labels:
+            return self.logistic_labels
+        return self.numeric_labels
 
     def predictions(self, logits: F32) -> F32:
         """Convert logits to predictions on the label's scale, as a new float32[n] array."""
@@ -120,8 +126,8 @@ class Loss:
 
     def logits(self, scores: F32, known: F32) -> F32:
         """Convert a model's raw scores (float32[n]) to logits in place, by adding the base rate's logit."""
-        if known.item(0) > 0:
-            scores += np.float32(self.base_logit(known.item(1)))
+        if known.item(_COUNT) > 0:
+            scores += np.float32(self.base_logit(known.item(_MEAN)))
         return scores
 
     def base_logit(self, mean: float) -> float:
@@ -201,7 +207,7 @@ class NumericLoss(Loss):
     def updated_stats(self, labels: F32, known: F32 | None) -> F32:
         """Return the label statistics after adding a batch's labels. The spread is valid for squared loss."""
         count, mean, spread = (0.0, 0.0, 0.0) if known is None else known.tolist()
-        total = count + len(labels) or 1.0
+        total = (count + len(labels)) or 1.0
         distances = labels - np.float64(mean)
         shift = distances.sum() / total
         spread = (count * (spread + shift**2) + np.square(distances - shift).sum()) / total
@@ -217,7 +223,8 @@ class _NonNegativeLoss(NumericLoss):
     """
 
     is_of_amounts = True
-    link, largest_label = "log", 1e12
+    link = "log"
+    largest_label = 1e12
 
     def _variance(self, means: F32) -> F32:
         raise NotImplementedError
@@ -230,11 +237,11 @@ class _NonNegativeLoss(NumericLoss):
         return logits.apply("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).apply("Exp")
 
     def to_logits(self, predictions: F32) -> F32:
-        found: F32 = np.log(predictions)
-        return found
+        logits: F32 = np.log(predictions)
+        return logits
 
     def normalize_labels(self, labels: F32, known: F32) -> F32:
-        return labels / np.float32(max(known.item(1), _LEAST_MEAN))
+        return labels / np.float32(max(known.item(_MEAN), _LEAST_MEAN))
 
     def to_unit_interval(self, labels: F32, known: F32) -> F32:
         relative = self.normalize_labels(labels, known)
@@ -242,26 +249,25 @@ class _NonNegativeLoss(NumericLoss):
 
     def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         count, mean = _count_and_mean(labels, weights).tolist()
-        noise = 1.0
-        if known[0] > 0:
-            # When estimating the dispersion, floor predictions at a fraction of the mean.
-            least = max(_LEAST_SHARE * float(known[1]), _LEAST_MEAN)
+        dispersion = 1.0
+        if known[_COUNT] > 0:
+            least = max(_LEAST_SHARE * float(known[_MEAN]), _LEAST_MEAN)
             means = np.maximum(self.predictions(logits), np.float32(least))
-            found = np.square(labels - means) / self._variance(means)
-            noise = float(_count_and_mean(found, weights)[1])
-        return np.array([count, mean, noise], np.float32)
+            residuals = np.square(labels - means) / self._variance(means)
+            dispersion = float(_count_and_mean(residuals, weights)[1])
+        return np.array([count, mean, dispersion], np.float32)
 
     def base_logit(self, mean: float) -> float:
         return math.log(max(mean, _LEAST_MEAN))
 
     def score_gradients(self, errors: F32, known: F32) -> F32:
-        if known[0] <= 0:
+        if known[_COUNT] <= 0:
             return np.zeros_like(errors)
         # Batch optimizers expect a curvature of at most 1/4 per example, as with logistic loss.
-        mean = np.maximum(known[1:2], np.float32(_LEAST_MEAN))
+        mean = np.maximum(known[_MEAN : _MEAN + 1], np.float32(_LEAST_MEAN))
         curvature = float(mean[0] * mean[0] / self._variance(mean)[0])
         return _clip_gradients(
-            errors / np.float32(max(float(known[2]), 4 * curvature, _LEAST_MEAN))
+            errors / np.float32(max(float(known[_SPREAD]), 4 * curvature, _LEAST_MEAN))
         )
 
 
@@ -305,7 +311,8 @@ class Squared(NumericLoss):
     kind = losses.SQUARED
     name = "squared"
     variable = "labels.squared"
-    link, largest_label = "identity", 1e15
+    link = "identity"
+    largest_label = 1e15
 
     def predictions(self, logits: F32) -> F32:
         return logits.copy()
@@ -317,24 +324,26 @@ class Squared(NumericLoss):
         return predictions
 
     def logit_per_unit_score(self, known: F32) -> float:
-        return 0.5 * math.sqrt(known.item(2))
+        return 0.5 * math.sqrt(known.item(_SPREAD))
 
     def normalize_labels(self, labels: F32, known: F32) -> F32:
-        found: F32 = (labels - known[1]) / np.float32(self.logit_per_unit_score(known) or math.inf)
-        return found
+        scores: F32 = (labels - known[_MEAN]) / np.float32(
+            self.logit_per_unit_score(known) or math.inf
+        )
+        return scores
 
     def to_unit_interval(self, labels: F32, known: F32) -> F32:
         return sigmoid(np.float32(0.5) * self.normalize_labels(labels, known))
 
     def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
         count, mean = _count_and_mean(labels, weights).tolist()
-        middle = known[1] if known[0] > 0 else np.float32(mean)
+        middle = known[_MEAN] if known[_COUNT] > 0 else np.float32(mean)
         spread = _count_and_mean(np.square(labels - middle), weights)[1]
         return np.array([count, mean, spread], np.float32)
 
     def logits(self, scores: F32, known: F32) -> F32:
         scores *= np.float32(self.logit_per_unit_score(known))
-        scores += known[1]
+        scores += known[_MEAN]
         return scores
 
     def base_logit(self, mean: float) -> float:
@@ -342,9 +351,9 @@ class Squared(NumericLoss):
 
     def score_gradients(self, errors: F32, known: F32) -> F32:
         """Convert logit gradients to gradients of the raw model output, normalized by the label spread."""
-        if known[2] <= 0:
+        if known[_SPREAD] <= 0:
             return np.zeros_like(errors)
-        return _clip_gradients(errors * np.float32(0.5 / math.sqrt(known[2])))
+        return _clip_gradients(errors * np.float32(0.5 / math.sqrt(known[_SPREAD])))
 
 
 def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
@@ -384,7 +393,7 @@ LOSSES: Mapping[str, Loss] = MappingProxyType(
 def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
     """Return loss.predictions(logits), or None if any logit is not finite. Optimized for small arrays."""
     if type(loss).predictions is Loss.predictions:
-        found = np.empty_like(logits)
+        predictions = np.empty_like(logits)
         fill = sigmoids_small if len(logits) <= BRIEF else sigmoids
-        return found if fill(logits, found) else None
+        return predictions if fill(logits, predictions) else None
     return loss.predictions(logits) if np.isfinite(logits).all() else None

@@ -129,4 +129,6 @@ class ModuleCore(Protocol):
 
 def prepare_for_inference(core: Model) -> None:
     """Run the one-time setup that speeds up inference, if the core model has one."""
-    getattr(core, "prepare_to_serve", lambda: None)()
+    prepare = getattr(core, "prepare_to_serve", None)  # an optional member of Model
+    if prepare is not None:
+        prepare()

@@ -1,6 +1,16 @@
 """A job's whole model, as training, serving, explanations and the ONNX export run it (docs/design/models.md#pipeline).
 
 numeric inputs -> input stages -> core -> base rate -> offset stages -> output stages -> logits
+
+The core is the model that the job names, such as DeepFM. The stages around it are the same for every core:
+
+- Input stages transform the numeric inputs, for example by normalizing them.
+- The base rate turns the core's scores into logits that start at the mean label.
+- Offset stages add the logits of another model, such as a frozen base model.
+- Output stages adjust the logits. The corrections are stacking and calibration. The floor comes last, and shrinks
+  predictions toward the base rate while the model is worse than it.
+
+Stages keep their state in dense variables. Their "updates" are pushed together with the core's gradients.
 """
 
 from __future__ import annotations
@@ -58,6 +68,8 @@ STAGES: list[type[PipelineStage]] = [
 
 
 class _ZeroCore:
+    """Replaces a costly core during warm-up."""
+
     def __init__(self, heads: int) -> None:
         self._shape = (heads,) if heads else ()
 
@@ -81,42 +93,43 @@ class Pipeline:
         """Build the stages that `spec` uses, and a core for the inputs that they produce."""
         self.spec = spec
         self.loss = spec.loss
-        self.inputs: list[InputStage] = []
-        self.offsets: list[OffsetStage] = []
-        self.outputs: list[OutputStage] = []
-        layout = spec.layout
-        heads = spec.loss.heads
-        corrected = spec.loss.stacked_labels
-        for kind in (kind for kind in kinds if kind.is_used(spec)):
-            if issubclass(kind, InputStage):
-                self.inputs.append(kind(replace(spec, layout=layout)))
-                layout = self.inputs[-1].layout
-            elif issubclass(kind, OffsetStage):
-                self.offsets.append(kind(spec))
-            elif issubclass(kind, OutputStage):
-                for label in corrected:
-                    self.outputs.append(
-                        LabelStage(kind(spec), heads, label) if heads else kind(spec)
-                    )
+
+        used = [kind for kind in kinds if kind.is_used(spec)]
+        self.inputs = _build_input_stages(used, spec)
+        self.offsets: list[OffsetStage] = [
+            kind(spec) for kind in used if issubclass(kind, OffsetStage)
+        ]
+        outputs = _build_output_stages(used, spec)
+
         # Training runs the floors apart from the other output stages, because the guard needs their input.
-        self.floors = [stage for stage in self.outputs if stage.name == FloorStage.name]
-        self.corrections = [stage for stage in self.outputs if stage not in self.floors]
+        self.floors = [stage for stage in outputs if stage.name == FloorStage.name]
+        self.corrections = [stage for stage in outputs if stage.name != FloorStage.name]
         self.outputs = [*self.corrections, *self.floors]
+
+        layout = self.inputs[-1].layout if self.inputs else spec.layout
         self.core = make_core(layout)
         self.core_layout = layout
-        self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
+        self.row_width = self.core.row_width
+        self.leading_zeros = self.core.leading_zeros
+
+        # These members are optional, because a core may be any object that implements Model.
         # A core may have a fast path that processes the features that candidates share only once.
         self._forward_candidates = getattr(self.core, "forward_candidates", None)
         # Another core may at least take each list as one pooled row, if it reads no feature IDs.
         self._takes_pooled_rows = getattr(self.core, "takes_pooled_rows", False)
         has_own_loss = getattr(self.core, "has_own_loss", False)
         self.own_loss = cast("OwnLossModel", self.core) if has_own_loss else None
+
+        # Stacking learns the linear weights of some inputs, so the core's linear variables must keep them at 0.
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
-        self._linear = {
-            f"{label}.{LINEAR}" if heads else LINEAR for label in corrected if unweighted
-        }
+        self._linear_variables: set[str] = set()
+        if unweighted:
+            for label in spec.loss.stacked_labels:
+                self._linear_variables.add(f"{label}.{LINEAR}" if spec.loss.heads else LINEAR)
+
         self._base_rate = BaseRate(spec.loss, spec.initial_bias)
+        # Inference adds this to the logits, to correct for the downsampling of negatives in training.
         self._shift = np.float32(spec.shift)
         self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()
 
@@ -130,7 +143,8 @@ class Pipeline:
     def without_layers(self) -> Pipeline:
         """Return a copy for large warm-up requests, whose core returns zeros unless it is linear."""
         pipeline = copy(self)
-        if self.row_width > 1:
+        has_embeddings = self.row_width > 1
+        if has_embeddings:
             core = _ZeroCore(len(self.loss.heads))
             pipeline.core = cast("Model", core)
             pipeline._forward_candidates = core.forward  # noqa: SLF001  # of this class
@@ -152,8 +166,8 @@ class Pipeline:
 
     def width_of(self, table: str) -> int:
         """Return the number of floats in each row of an embedding table."""
-        lead = self.leading_zeros
-        return lead + self.spec.layout.dim_of(table, self.row_width - lead)
+        default_dim = self.row_width - self.leading_zeros
+        return self.leading_zeros + self.spec.layout.dim_of(table, default_dim)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | PipelineStage | BaseRate] = [self.core, *self.inputs, self._base_rate]
@@ -177,19 +191,28 @@ class Pipeline:
     def apply_stages(
         self, logits: F32, inputs: Inputs, updated: Container[str] = (), *, floors: bool = False
     ) -> tuple[F32, dict[str, F32]]:
-        """Return a training batch's logits after the corrections, or else the `floors`, and those stages' updates.
+        """Run output stages on a training batch. Return the new logits, and the stages' updates.
 
         updated: The variables that already have their update for this batch.
+        floors: Whether to run the floors instead of the corrections.
         """
-        updates: dict[str, F32] = {}
+        stages = self.floors if floors else self.corrections
         batch = inputs.batch
-        repeats = inputs.batch.repeats
-        # A floor has its own rule for repeated examples.
-        new = None if repeats is None or floors else np.flatnonzero(~repeats)
-        for stage in self.floors if floors else self.corrections:
-            if stage.variable not in updated and (new is None or len(new)):
-                own = (logits, batch) if new is None else (logits[new], select_rows(batch, new))
-                updates |= stage.update(*own, inputs.dense)
+
+        # Corrections are not fitted to the examples that an extra pass repeats. A floor has its own rule for those.
+        new_rows = None
+        if batch.repeats is not None and not floors:
+            new_rows = np.flatnonzero(~batch.repeats)
+
+        updates: dict[str, F32] = {}
+        for stage in stages:
+            if stage.variable not in updated:
+                if new_rows is None:
+                    updates |= stage.update(logits, batch, inputs.dense)
+                elif len(new_rows):
+                    updates |= stage.update(
+                        logits[new_rows], select_rows(batch, new_rows), inputs.dense
+                    )
             logits = stage.apply(logits, inputs)
         return logits, updates
 
@@ -202,11 +225,11 @@ class Pipeline:
     def forward_candidates(self, candidates: Candidates) -> F32:
         dense = candidates.dense
         prepared = candidates.with_numbers(self.prepare(candidates.numbers, dense))
-        scores = (
-            self._forward_candidates(prepared)
-            if self._forward_candidates
-            else self.core.forward(prepared.to_inputs(pooled=self._takes_pooled_rows))
-        )
+        if self._forward_candidates:
+            scores = self._forward_candidates(prepared)
+        else:
+            scores = self.core.forward(prepared.to_inputs(pooled=self._takes_pooled_rows))
+
         logits = self._base_rate.logits(scores, dense)
         if self._shift:
             logits += self._shift
@@ -246,14 +269,15 @@ class Pipeline:
     def backward(self, dlogits: F32) -> Gradients:
         """Return the gradients for the errors of uncorrected_logits(), with all updates except those of apply_stages()."""
         inputs, (logits, updates) = self._pending.take()
-        found = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
-        for name in self._linear & found.dense.keys():
-            found.dense[name][1 + self._unweighted] = 0
-        self._damp_short_batch_grads(found, inputs, updates)
+        gradients = self.core.backward(self._base_rate.score_gradients(dlogits, inputs.dense))
+        for name in self._linear_variables & gradients.dense.keys():
+            gradients.dense[name][1 + self._unweighted] = 0  # index 0 is the bias
+        self._damp_short_batch_grads(gradients, inputs, updates)
+
         updates |= self._base_rate.update(logits, inputs)
         for stage in self.offsets:
             updates |= stage.update(inputs.dense)
-        return Gradients(found.rows, {**found.dense, **updates})
+        return Gradients(gradients.rows, {**gradients.dense, **updates})
 
     def prepare_examples(
         self, batch: Batch, dense: Mapping[str, F32]
@@ -264,53 +288,64 @@ class Pipeline:
         """
         updates: dict[str, F32] = {}
         numbers = self._linear_inputs(self.prepare(batch.dense, dense, updates))
-        if not batch.size or not (self.offsets or self._base_rate.fixed):
+        has_offsets = self.offsets or self._base_rate.fixed
+        if not (batch.size and has_offsets):
             return numbers, None, updates
-        return (
-            numbers,
-            self._base_rate.fixed + self._sum_logit_offsets(batch, dense, updates),
-            updates,
-        )
+
+        offsets = self._base_rate.fixed + self._sum_logit_offsets(batch, dense, updates)
+        return numbers, offsets, updates
 
     def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
-        """Do the work of prepare_examples() for a core with layers. `layers` includes the offsets."""
+        """Run a core's hidden layers on the whole batch, before the per-example kernel trains its other parts.
+
+        This replaces prepare_examples(). The result's `layers` are the kernel's logit offsets.
+        """
         updates: dict[str, F32] = {}
         prepared = self._core_inputs(inputs, updates, self._training_products)
-        found = cast("LayeredModel", self.core).forward_with_dense_part(prepared)
+        outputs = cast("LayeredModel", self.core).forward_with_dense_part(prepared)
         offsets = self._sum_logit_offsets(inputs.batch, inputs.dense, updates)
-        logits = self._base_rate.batch_logits(found.logits, inputs) + offsets
+        logits = self._base_rate.batch_logits(outputs.logits, inputs) + offsets
         self._pending.put(inputs, (logits, updates))
-        layers = self._base_rate.fixed + found.layers + offsets
-        return found._replace(
-            logits=logits, layers=layers, inputs=self._linear_inputs(found.inputs)
+
+        layers = self._base_rate.fixed + outputs.layers + offsets
+        return outputs._replace(
+            logits=logits, layers=layers, inputs=self._linear_inputs(outputs.inputs)
         )
 
     def backward_layers(self, dlogits: F32) -> Gradients:
         """Return the gradients of the core's layers, with the updates that need no per-example logits."""
         inputs, (logits, updates) = self._pending.take()
         dscores = self._base_rate.score_gradients(dlogits, inputs.dense)
-        found = cast("LayeredModel", self.core).backward_layers(dscores)
-        self._damp_short_batch_grads(found, inputs, updates)
-        for first in self.corrections[:1]:
-            if first.prefers_batch_logits and inputs.batch.served is not None:
-                updates |= first.update(logits, inputs.batch, inputs.dense)
-        return Gradients(found.rows, {**found.dense, **updates})
+        gradients = cast("LayeredModel", self.core).backward_layers(dscores)
+        self._damp_short_batch_grads(gradients, inputs, updates)
+
+        # In a closed loop, the first correction may be fitted to these batch logits instead of the per-example ones.
+        is_closed_loop = inputs.batch.served is not None
+        if is_closed_loop and self.corrections and self.corrections[0].prefers_batch_logits:
+            updates |= self.corrections[0].update(logits, inputs.batch, inputs.dense)
+        return Gradients(gradients.rows, {**gradients.dense, **updates})
 
     def _damp_short_batch_grads(
         self, gradients: Gradients, inputs: Inputs, updates: dict[str, F32]
     ) -> None:
         """Keep one label of a short batch from undoing earlier training. Dense gradients are batch means."""
-        if 0 < inputs.batch.size < self.spec.full_step:  # Adam ignores the scale of gradients
-            updates[BATCH_SHARE] = np.array([inputs.batch.size / self.spec.full_step], np.float32)
-        if inputs.batch.size < self.spec.full_batch and self.loss.numeric_labels:
+        size = inputs.batch.size
+
+        # Adam ignores the scale of gradients, so the shard is told the batch's share of a full step.
+        if 0 < size < self.spec.full_step:
+            updates[BATCH_SHARE] = np.array([size / self.spec.full_step], np.float32)
+
+        # With numeric labels, the gradients for the default optimizer are also replaced by smaller ones.
+        if size < self.spec.full_batch and self.loss.numeric_labels:
             shapes = self.core.dense_shapes()
             for name, gradient in gradients.dense.items():
                 if shapes[name].optimizer is None:
-                    updates[name] = gradient * np.float32(inputs.batch.size / self.spec.full_batch)
+                    updates[name] = gradient * np.float32(size / self.spec.full_batch)
 
     def _core_inputs(
         self, inputs: Inputs, updates: dict[str, F32], products: LayerProducts
     ) -> Inputs:
+        """Apply the input stages to a batch, and to the sampled items of a retrieval loss."""
         batch = inputs.batch
         numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
         if numbers is not batch.dense:
@@ -334,6 +369,34 @@ class Pipeline:
             total += stage.offsets(batch, dense)
             updates |= stage.update(dense)
         return total
+
+
+def _build_input_stages(
+    kinds: Sequence[type[PipelineStage]], spec: PipelineSpec
+) -> list[InputStage]:
+    """Build each input stage for the layout that the previous one produces."""
+    stages: list[InputStage] = []
+    layout = spec.layout
+    for kind in kinds:
+        if issubclass(kind, InputStage):
+            stage = kind(replace(spec, layout=layout))
+            stages.append(stage)
+            layout = stage.layout
+    return stages
+
+
+def _build_output_stages(
+    kinds: Sequence[type[PipelineStage]], spec: PipelineSpec
+) -> list[OutputStage]:
+    """Build each output stage once for every label that it corrects."""
+    heads = spec.loss.heads
+    stages: list[OutputStage] = []
+    for kind in kinds:
+        if issubclass(kind, OutputStage):
+            for label in spec.loss.stacked_labels:
+                stage = kind(spec)
+                stages.append(LabelStage(stage, heads, label) if heads else stage)
+    return stages
 
 
 def find_module_core(model: Model) -> ModuleCore | None:

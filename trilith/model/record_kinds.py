@@ -1,4 +1,9 @@
-"""The kinds of record in a training stream, and the table of what each kind does (docs/architecture.md#one-batch)."""
+"""The kinds of record in a training stream, and their effects in training (docs/architecture.md#one-batch).
+
+Most streams hold only ordinary examples. If labels arrive late, one impression becomes several records, which divide
+an example's effects among them. For example, VIEW counts the view at once, ACTION counts the click, and JOINED
+trains the model.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +19,33 @@ if TYPE_CHECKING:
 class Kind(IntEnum):
     """The kind of a record. worker.stream.preparation.classify_records() assigns it."""
 
+    # An ordinary record with features and a label.
     EXAMPLE = 0
-    # A joiner sends an impression's view and actions at once, and its example when the label's window closes.
-    # A deferred label, such as a purchase, follows even later.
-    VIEW, ACTION, JOINED, FINAL_LABEL = 1, 2, 3, 4
-    # A replay with a label delay reads each record twice: when it is shown, and when its label arrives.
-    UNLABELED, LATE_LABEL = 5, 6
+
+    # The records that a joiner writes for one impression.
+    VIEW = 1  # the item was shown
+    ACTION = 2  # the user reacted, for example with a click
+    JOINED = 3  # the labeled example, when the label's window closes
+    FINAL_LABEL = 4  # the value of a deferred label, such as a purchase, which follows even later
+
+    # A replay of a log with a label delay reads each record twice.
+    UNLABELED = 5  # at its event time, to predict it
+    LATE_LABEL = 6  # when its label arrives, to train on it
+
     # A record that a feed's joiner passed on without joining it to an impression, such as a purchase made elsewhere.
-    # A supervised model may be unable to use it. The second kind is its unlabeled copy in a replay with a label delay.
-    OUTSIDE, UNLABELED_OUTSIDE = 7, 8
-    # A recommender's records other than impressions: a user's event, or a listing, which adds an item to the catalog.
-    EVENT, LISTING = 9, 10
+    # A supervised model may be unable to use it.
+    OUTSIDE = 7
+    UNLABELED_OUTSIDE = 8  # its first copy in a replay with a label delay
+
+    # A recommender's records other than impressions.
+    EVENT = 9  # a user interacted with an item
+    LISTING = 10  # a record of weight 0, which only adds its item to the catalog
+
     # An item's or a user's ID with its attributes, and no label.
     CATALOG_UPDATE = 11
-    # A copy of an example that only reads the statistics as of its slate's start. It is needed if slates interleave.
+
+    # All examples of a slate must see the statistics as of the slate's start. If slates interleave, a copy of each
+    # example is placed there. It reads the statistics, and has no effect.
     READ = 12
 
 
@@ -35,9 +53,9 @@ class Effect(IntEnum):
     """Something that a record can do in training. Each value is a column of the table _EFFECTS below."""
 
     IS_EXAMPLE = 0  # the learner gets the record; an unlabeled copy is only predicted
-    COUNTS_VIEW = 1
+    COUNTS_VIEW = 1  # it adds a view to the counts of its IDs
     COUNTS_OUTCOME = 2  # its labels update counts and histories
-    STORES_ATTRIBUTES = 3
+    STORES_ATTRIBUTES = 3  # its attributes, such as a price, replace those stored for its IDs
     IS_IMPRESSION = 4  # statistics and selection rules count only records about impressions
     SKIPPED_IF_INVALID = 5  # an invalid record is skipped instead of quarantined
 
@@ -58,6 +76,7 @@ _EFFECTS = {
     Kind.CATALOG_UPDATE:    (0,     0,   0,      1,         0,         0),
     Kind.READ:              (0,     0,   0,      0,         0,         0),
 }  # fmt: skip
+# The same table as bool[effects, kinds].
 _COLUMNS = np.array([_EFFECTS[kind] for kind in Kind], np.bool_).T
 
 

@@ -10,6 +10,9 @@ from trilith.model.model import Model
 from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.messages import STEP_SCALES
 
+# The entries of STEP_SCALES.
+_CLIPPING, _WARMING_UP = range(2)
+
 
 @dataclass
 class StepScaler:
@@ -21,14 +24,26 @@ class StepScaler:
 
     def updates(self, model: Model, inputs: Inputs, gradients: Gradients) -> dict[str, F32]:
         """Return the values to push with the gradients that `model` computed from `inputs`."""
-        if self._trained is None:
-            self._trained = [n for n, shape in model.dense_shapes().items() if not shape.optimizer]
-        updates = {STEP_SCALES: np.ones(2, np.float32)}
+        scales = np.ones(2, np.float32)
+        updates = {STEP_SCALES: scales}
+
         if self.clip_norm:
-            trained = (gradients.dense[name] for name in self._trained if name in gradients.dense)
-            norm = sum(float(np.vdot(gradient, gradient)) for gradient in trained) ** 0.5
-            updates[STEP_SCALES][0] = self.clip_norm / norm if norm > self.clip_norm else 1
-        if steps := self.warm_up_steps:
-            updates[STEP_SCALES][1] = min(1, (inputs.dense[WARM_UP.name][0] + 1) / steps)
-            updates[WARM_UP.name] = np.array([1, 0], np.float32)
+            norm = self._gradient_norm(model, gradients)
+            if norm > self.clip_norm:
+                scales[_CLIPPING] = self.clip_norm / norm
+
+        if self.warm_up_steps:
+            steps_so_far = inputs.dense[WARM_UP.name][0]
+            scales[_WARMING_UP] = min(1, (steps_so_far + 1) / self.warm_up_steps)
+            updates[WARM_UP.name] = np.array([1, 0], np.float32)  # counts this step
         return updates
+
+    def _gradient_norm(self, model: Model, gradients: Gradients) -> float:
+        """Return the L2 norm of the gradients of all variables that the job's dense optimizer trains."""
+        if self._trained is None:
+            shapes = model.dense_shapes()
+            self._trained = [name for name, shape in shapes.items() if not shape.optimizer]
+
+        trained = (gradients.dense[name] for name in self._trained if name in gradients.dense)
+        norm: float = sum(float(np.vdot(gradient, gradient)) for gradient in trained) ** 0.5
+        return norm
