@@ -146,7 +146,7 @@ class ChangeSet:
 
     def _enlarged(self, column: A, entries: int, width: int = 1) -> A:
         """Return a copy of a flat column with capacity for this many entries."""
-        enlarged = np.empty_like(column, shape=entries * width)
+        enlarged: A = np.empty_like(column, shape=entries * width)
         enlarged[: self._count * width] = column[: self._count * width]
         return enlarged
 
