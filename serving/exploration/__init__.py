@@ -1,4 +1,4 @@
 """Exploration policies, which sometimes show uncertain items and report the probability of each choice.
 
-Interface: `policies.Explore`, `policies.sample_slate`, `messages` and `uncertainty`.
+Interface: `policies.Explore`, `policies.sample_slate`, `choice.choose_slate`, `messages` and `uncertainty`.
 """

@@ -20,6 +20,7 @@ def encode_exploration(explore: Explore) -> pb.Explore:
     """Convert exploration settings to a request message. Raises BadRequestError for another type."""
     if not isinstance(getattr(explore, "policy", None), Policy):
         raise BadRequestError(f"explore is {explore!r}; pass Explore() or Explore(POLICY)")
+
     # The default is left unset, so that it does not conflict with the request's own number.
     message = pb.Explore(places=0 if explore.places == 1 else explore.places)
     match explore.policy:
@@ -62,7 +63,9 @@ def decode_exploration(
             f"the request asks for {places} items, but explore.places is {message.places}; leave "
             "explore.places out"
         )
+
     places = places or message.places or 1
+    # Protobuf reads a number that is not set as 0, which stands for its default.
     try:
         match message.WhichOneof("policy"):
             case "thompson":

@@ -21,9 +21,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
 
 # The settings of the default policy; see Optimistic.
-DEVIATIONS, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE = 0.85, 0.07, 0.05, 0.005
+DEVIATIONS = 0.85
+TEMPERATURE = 0.07
+GREEDY_SHARE = 0.05
+UNIFORM_SHARE = 0.005
 # Seeds for hashing the request ID. Impression sampling uses 0, and the traffic split 1.
-_POLICY_SEED, _RANDOM_SHARE_SEED = 2, 3
+_POLICY_SEED = 2
+_RANDOM_SHARE_SEED = 3
+# The seed that makes fill_slate() evaluate a slate that is already chosen, instead of drawing one.
+_ALREADY_CHOSEN = -1
 # The largest allowed multiplier of standard deviations.
 _MOST = 100.0
 # A floor on deviations, so that indistinguishable candidates are ordered at random.
@@ -160,30 +166,44 @@ def sample_slate(
     if len(deviations) != n:
         raise ValueError(f"there are {n} logits, but {len(deviations)} standard deviations")
     k = min(explore.places, n)
+
     seed = xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
     is_random = xxhash.xxh3_64_intdigest(key, _RANDOM_SHARE_SEED) < (random_share or 0) * 2.0**64
-    given = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
-    rule = [0.0, 0.0, 0.0, 0.0]
+    chosen = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
+
+    # One kernel evaluates all policies as special cases of Optimistic. Two of them draw their slates here.
+    bonus = temperature = greedy_share = uniform_share = 0.0
     samples = None
     match policy:
         case Optimistic():
-            rule = [policy.deviations, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE]
+            bonus = policy.deviations
+            temperature = TEMPERATURE
+            greedy_share = GREEDY_SHARE
+            uniform_share = UNIFORM_SHARE
         case Ucb():
-            rule[0] = policy.deviations
+            bonus = policy.deviations
         case EpsilonGreedy():
-            rule[3] = policy.epsilon
+            uniform_share = policy.epsilon
+
             if policy.epsilon and not is_random:
-                given = _choose_epsilon_greedy(logits, policy.epsilon, k, key)
+                chosen = _choose_epsilon_greedy(logits, policy.epsilon, k, key)
         case Thompson():
             deviations = np.maximum(policy.scale * deviations, _LEAST_DEVIATION)
             if not is_random:
-                given, samples = _choose_thompson(logits, deviations, k, key)
-    chosen, seed = (np.empty(k, np.int64), seed) if given is None else (given, -1)
+                chosen, samples = _choose_thompson(logits, deviations, k, key)
+
+    if chosen is None:
+        chosen = np.empty(k, np.int64)
+    else:
+        seed = _ALREADY_CHOSEN
+    rule = np.array([bonus, temperature, greedy_share, uniform_share])
     greedy = np.empty(k, np.bool_)
+    # This receives k scores, k greedy scores and k propensities. The rest is scratch memory.
     out = np.zeros(3 * k + n)
-    fill_slate(logits, deviations, np.array(rule), seed, chosen, greedy, out)
+    fill_slate(logits, deviations, rule, seed, chosen, greedy, out)
     scores = out[: 2 * k]
     propensities = out[2 * k : 3 * k]
+
     if samples is not None:
         scores[:k] = samples
     if isinstance(policy, Thompson):
@@ -197,33 +217,35 @@ def sample_slate(
 
 def _mix_in_uniform(propensities: F64, n: int, share: float) -> None:
     """Turn a policy's propensities into those of its mixture with a share of uniformly random slates."""
-    for place, own in enumerate(propensities.tolist()):
+    for place, of_policy in enumerate(propensities.tolist()):
         uniform = share / (n - place)
-        propensities[place] = mixed = min(uniform + (1 - share) * own, 1.0)
+        propensities[place] = mixed = min(uniform + (1 - share) * of_policy, 1.0)
         # By Bayes' rule, this is the chance that the slate is a random one, given its choices so far.
-        share = uniform and uniform / mixed
+        share = uniform / mixed if uniform else 0.0
 
 
 def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F64]:
     """Return the candidates that Thompson sampling chooses, and their samples."""
     draws = np.random.default_rng(xxhash.xxh3_64_intdigest(key))
-    left = logits.copy()
+    remaining = logits.copy()
     chosen = np.empty(k, np.int64)
     samples = np.empty(k)
-    at_once = BRIEF // len(left) + 1
+    at_once = BRIEF // len(remaining) + 1
     for place in range(0, k, at_once):
         part = chosen[place : place + at_once]
-        noise = draws.standard_normal(len(part) * len(left))
-        take_best_samples(left, deviations, noise, part, samples[place:])
+        noise = draws.standard_normal(len(part) * len(remaining))
+        take_best_samples(remaining, deviations, noise, part, samples[place:])
     return chosen, samples
 
 
 def _choose_epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
     draws = np.random.default_rng(xxhash.xxh3_64_intdigest(key))
-    left = logits.copy()
+    remaining = logits.copy()
     chosen = np.empty(k, np.int64)
     for place in range(k):
         explores = draws.random() < epsilon
-        chosen[place] = draws.choice(np.flatnonzero(left > -np.inf)) if explores else left.argmax()
-        left[chosen[place]] = -np.inf
+        chosen[place] = (
+            draws.choice(np.flatnonzero(remaining > -np.inf)) if explores else remaining.argmax()
+        )
+        remaining[chosen[place]] = -np.inf
     return chosen

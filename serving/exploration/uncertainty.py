@@ -50,20 +50,24 @@ def candidates_uncertainty(
     name = evidence_table_name(fields[0].table)
     if name not in stores:
         return None
+
     if candidates.widths is None:
         evidence = source.read({name: candidates.fids}).rows[name].ravel()
         prior = _prior_variance(stores[name], len(fields))
     else:  # each table has its own prior, which counts as evidence
         evidence = np.empty(len(candidates.fids), np.float32)
         prior = np.inf
-        for table, at in candidates.layout.split_by_table(candidates.fids).items():
-            if (name := evidence_table_name(table)) not in stores:
+        for table, indices in candidates.layout.split_by_table(candidates.fids).items():
+            name = evidence_table_name(table)
+            if name not in stores:
                 return None
-            rows = source.read({name: candidates.fids[at]}).rows[name]
-            evidence[at] = rows[:, 0] + 1 / _prior_variance(stores[name], len(fields))
+            rows = source.read({name: candidates.fids[indices]}).rows[name]
+            evidence[indices] = rows[:, 0] + 1 / _prior_variance(stores[name], len(fields))
+
     gains = _step_size_gains(candidates.dense, len(fields))
-    found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
+    uncertainty = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
     if candidates.lists is None:
+        # Present each ID to the kernel as a list of one.
         places = candidates.places
         poolings = np.full(len(fields), SUM)
         offsets = np.arange(len(places) + 1)
@@ -71,6 +75,7 @@ def candidates_uncertainty(
     else:
         places, offsets, _, poolings, _, factors = candidates.lists
         gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
+
     candidate_deviations(
         evidence,
         prior,
@@ -81,9 +86,9 @@ def candidates_uncertainty(
         offsets,
         poolings,
         _NO_FACTORS if factors is None else factors,
-        *found,
+        *uncertainty,
     )
-    return found
+    return uncertainty
 
 
 def estimate_uncertainty(
@@ -101,18 +106,19 @@ def estimate_uncertainty(
     tables = {table: evidence_table_name(table) for table in inputs.lookups}
     if any(name not in stores for name in tables.values()):
         return None
+
     wanted = {name: inputs.lookups[table].fids for table, name in tables.items()}
     evidence = source.read(wanted).rows
     n = inputs.batch.size
     fields = layout.fields
     gains = _step_size_gains(inputs.dense, len(fields))
-    variances = {
-        table: 1
-        / (1 / _prior_variance(stores[name], len(fields)) + evidence[name][:, 0].astype(np.float64))
-        for table, name in tables.items()
-    }
-    whole = np.zeros(n)
-    own = np.zeros(n)
+    variances = {}
+    for table, name in tables.items():
+        prior = _prior_variance(stores[name], len(fields))
+        variances[table] = 1 / (1 / prior + evidence[name][:, 0].astype(np.float64))
+
+    total = np.zeros(n)
+    varying = np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
         if field.uses_attention:  # its weights are not part of the logit
             continue
@@ -123,25 +129,27 @@ def estimate_uncertainty(
         if field.weighted:
             factors = field.id_factors(inputs.batch.columns[field.name])
             variance *= factors**2
-            places = places << 32 | factors.view(np.uint32)  # other weights make another list
+            # Examples have the same list only if its IDs and their weights are the same.
+            places = (places << 32) | factors.view(np.uint32)
         if offsets is not None:
             sums = np.diff(np.append(0.0, variance.cumsum())[offsets])
             variance = sums / field.pooling_divisors(np.diff(offsets)) ** 2
-        whole += variance
+
+        total += variance
         if not has_identical_rows(places, offsets, n):
-            own += variance
-    return Uncertainty(np.sqrt(whole), np.sqrt(own))
+            varying += variance
+    return Uncertainty(np.sqrt(total), np.sqrt(varying))
 
 
 def _step_size_gains(dense: Mapping[str, F32], fields: int) -> F32:
     """Return each feature's learned step-size multiplier minus 1 (float32[fields]); see ps.optimizers.Kalman."""
-    known = dense.get(GAINS)
-    return np.zeros(fields, np.float32) if known is None else known[1:, 0].copy()
+    gains = dense.get(GAINS)
+    return np.zeros(fields, np.float32) if gains is None else gains[1:, 0].copy()
 
 
-def _prior_variance(made: StoreFactory, fields: int) -> float:
-    assert isinstance(made, TableStores)  # noqa: S101  # make_store_factories() returns only this type
-    return made.table.spec.optimizer.prior_variance(fields)
+def _prior_variance(factory: StoreFactory, fields: int) -> float:
+    assert isinstance(factory, TableStores)  # noqa: S101  # make_store_factories() returns only this type
+    return factory.table.spec.optimizer.prior_variance(fields)
 
 
 def has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
-    from trilith.model.features import Feature, FeatureSpec
+    from trilith.model.features import DenseFeature, Feature, FeatureSpec
     from trilith.serving.predict.cells import WireRequest
 
 # The kernel splits only strings, so its separators must not occur in an integer or a boolean, or open a list.
@@ -57,11 +57,10 @@ def general_path_reasons(spec: FeatureSpec) -> dict[str, str]:
     computed = {column.name for column in spec.computed}
     reasons = {}
     for feature in spec.input_features:
+        has_attention = isinstance(feature, FidFeature) and feature.pooling == "attention"
         if not computed.isdisjoint(feature.columns):
             reasons[feature.name] = "a computed column puts all features on the general path"
-        elif feature.is_vector or (
-            isinstance(feature, FidFeature) and feature.pooling == "attention"
-        ):
+        elif feature.is_vector or has_attention:
             reasons[feature.name] = "vectors and attention repeat the context for each candidate"
         elif not _is_constant(spec, feature) and (reason := _reason_without_kernel(feature)):
             reasons[feature.name] = f"no kernel handles {reason}"
@@ -74,6 +73,7 @@ def _is_constant(spec: FeatureSpec, feature: Feature) -> bool:
 
 
 def _reason_without_kernel(feature: Feature) -> str | None:
+    """Return the setting of a feature that no kernel handles, or None if a kernel computes the feature."""
     if isinstance(feature, IdSequence) and feature.leader:
         return "aligned_with"
     if type(feature) is MultiValued or type(feature) is IdSequence:
@@ -88,6 +88,19 @@ def _reason_without_kernel(feature: Feature) -> str | None:
     return None if feature.reads == "id" else f"the kind {feature.kind}"
 
 
+class _NumberRule(NamedTuple):
+    """One row of the `rules` of cells_to_inputs(), which describes the fields."""
+
+    column: int
+    dense_input: int
+    transform: int
+    mean: float
+    scale: float
+    rejects_missing: bool
+    is_scaling_learned: bool
+    rounds_fractions: bool
+
+
 class CellFeatures:
     """The thread-safe feature extractor for requests whose columns begin with those of a specification."""
 
@@ -95,14 +108,21 @@ class CellFeatures:
         self._layout = spec.layout
         self._missing = spec.missing
         self._max_ids = max_ids
-        self._columns = {name: at for at, name in enumerate(spec.columns)}
-        self._fields = {name: at for at, name in enumerate(spec.layout.field_names)}
-        given = [feature for feature in spec.input_features if not _is_constant(spec, feature)]
-        compiled = {feature.name for feature in given if not _reason_without_kernel(feature)}
-        others = {feature.name for feature in given} - compiled
+        self._columns = {name: index for index, name in enumerate(spec.columns)}
+        self._fields = {name: index for index, name in enumerate(spec.layout.field_names)}
 
+        requested = [feature for feature in spec.input_features if not _is_constant(spec, feature)]
+        compiled = {feature.name for feature in requested if not _reason_without_kernel(feature)}
+        others = {feature.name for feature in requested} - compiled
+        self._plan_ids(spec, compiled, others)
+        self._plan_numbers(spec, compiled, others)
+        self._extract_constants(spec)
+
+    def _plan_ids(self, spec: FeatureSpec, compiled: set[str], others: set[str]) -> None:
+        """Prepare the kernel's arguments for the `compiled` ID features. The `others` run their own code."""
         self._ids = [f for f in spec.fid_features if f.name in compiled]
         self._other_ids = [f for f in spec.in_dependency_order if f.name in others]
+        # The kernel's fields that other features, such as crosses, are computed from.
         members = {name for feature in self._other_ids for name in feature.member_names}
         self._members = [self._fields[name] for name in members & compiled]
         self._has_lists = any(field.pooling for field in spec.layout.fields)
@@ -110,6 +130,7 @@ class CellFeatures:
         # A byte of a request gives at most one ID to each list feature that reads its column.
         readers = Counter(feature.columns[0] for feature in self._ids if feature.has_many)
         self._ids_per_byte = max(readers.values(), default=0)
+
         identities = text_identities(["false", "true", ""], spec.missing).view(np.uint64)
         self._id_rules = (
             np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, len(IdRule._fields)),
@@ -117,6 +138,8 @@ class CellFeatures:
             aliases(spec.missing),
         )
 
+    def _plan_numbers(self, spec: FeatureSpec, compiled: set[str], others: set[str]) -> None:
+        """Prepare the numeric features like _plan_ids()."""
         self._numbers = [f for f in spec.dense if isinstance(f, Numeric) and f.name in compiled]
         self._other_numbers = [f for f in spec.dense if f.name in others]
         self._number_rules = (
@@ -124,12 +147,16 @@ class CellFeatures:
             np.array(missing_numbers(spec.missing), np.float64),
         )
 
+    def _extract_constants(self, spec: FeatureSpec) -> None:
+        """Compute the IDs that no request changes, and the dense inputs of missing values."""
         nulls = pa.RecordBatch.from_pydict(dict.fromkeys(("\0", *spec.columns), pa.nulls(1)))
         empty = InputRows(nulls, np.zeros(1, np.int64))
         fixed = spec.fixed_inference_rows
         constant = [feature for feature in spec.fid_features if _is_constant(spec, feature)]
         self._constant_ids = {f.name: f.extract(fixed.get(f.name, empty), {}) for f in constant}
         self._constant_count = sum(max(len(ids.fids), 1) for ids in self._constant_ids.values())
+
+        # The counted features come last, and stay NaN until an enricher fills them in.
         self._defaults = np.full((1, spec.dense_width), np.nan, np.float32)
         for number in spec.dense[: len(spec.dense) - len(spec.counted_feature_names)]:
             inputs = number.extract(fixed.get(number.name, empty))
@@ -152,49 +179,74 @@ class CellFeatures:
                 rule = rule._replace(padding=padding)
         return rule
 
-    def _number_rule(self, feature: Numeric) -> tuple[float, ...]:
-        place = self._columns[feature.column], self._layout.dense_slices[feature.name].start
-        scaling = TRANSFORMS.index(feature.transform), feature.mean or 0.0, feature.scale or 1.0
-        flags = feature.is_required and not feature.normalised, feature.normalised
-        return *place, *scaling, *flags, self._missing.rounds_fractions and not feature.mean
+    def _number_rule(self, feature: Numeric) -> _NumberRule:
+        return _NumberRule(
+            column=self._columns[feature.column],
+            dense_input=self._layout.dense_slices[feature.name].start,
+            transform=TRANSFORMS.index(feature.transform),
+            mean=feature.mean or 0.0,
+            scale=feature.scale or 1.0,
+            rejects_missing=feature.is_required and not feature.normalised,
+            is_scaling_learned=feature.normalised,
+            rounds_fractions=self._missing.rounds_fractions and not feature.mean,
+        )
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return a request's features, or None if it is invalid or has too many IDs."""
         size = request.size
-        count = len(self._ids)
+        field_count = len(self._ids)
         body = request.data
         cells = request.kinds, request.words, request.firsts, request.varies
-        order = np.empty(count, np.int64)
-        unusual = np.empty(count + len(self._numbers), np.int64)
-        offsets = np.zeros(count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
-        fids = np.empty(count * size + self._ids_per_byte * len(body), np.uint64)
+        # Each kernel writes here the indices of the features whose values it cannot read.
+        unusual = np.empty(field_count + len(self._numbers), np.int64)
+
+        order = np.empty(field_count, np.int64)
+        offsets = np.zeros(field_count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
+        fids = np.empty(field_count * size + self._ids_per_byte * len(body), np.uint64)
         weights = np.empty(len(fids), np.float32) if self._has_weights else _NO_WEIGHTS
         shared, total, flagged = cells_to_fids(
             body, *cells, size, *self._id_rules, order, offsets, fids, weights, unusual
         )
-        ends = offsets[: shared + (count - shared) * size + 1] if self._has_lists else None
+        # A shared field has one list of IDs, and each other field has one for each candidate.
+        ends = offsets[: shared + (field_count - shared) * size + 1] if self._has_lists else None
         entries = FidColumn(fids[:total], ends, weights[:total] if self._has_weights else None)
         ids = FieldIds(self._layout, size, order, int(shared), entries)
-        redone = [self._ids[at] for at in unusual[:flagged]] if flagged else []
+        unusual_ids = [self._ids[index] for index in unusual[:flagged]] if flagged else []
+
         numbers = self._defaults.repeat(size, axis=0)
-        others = self._other_numbers
-        if self._numbers and (
-            bad := cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
-        ):
-            others = [*others, *(self._numbers[at] for at in unusual[:bad])]
-        if not (redone or others or self._other_ids or self._constant_ids):
-            # Without lists, the parser's limit on candidates also limits the IDs.
-            return (
-                None
-                if self._has_lists and self._spare_ids(ids) < 0
-                else RequestFeatures(ids, numbers, event_ts_us)
-            )
+        other_numbers = self._other_numbers
+        if self._numbers:
+            flagged = cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
+            if flagged:
+                other_numbers = [
+                    *other_numbers,
+                    *(self._numbers[index] for index in unusual[:flagged]),
+                ]
+
+        features = RequestFeatures(ids, numbers, event_ts_us)
+        if unusual_ids or other_numbers or self._other_ids or self._constant_ids:
+            return self._complete(request, features, unusual_ids, other_numbers)
+        # Without lists, the parser's limit on candidates also limits the IDs.
+        if self._has_lists and self._spare_ids(ids) < 0:
+            return None
+        return features
+
+    def _complete(
+        self,
+        request: WireRequest,
+        features: RequestFeatures,
+        unusual_ids: Sequence[FidFeature],
+        other_numbers: Sequence[DenseFeature],
+    ) -> RequestFeatures | None:
+        """Add the features that the kernels did not compute. Return None if the request needs the general path."""
+        ids, numbers, event_ts_us = features
+
         rows = _CellRows(request, self._columns, self._missing, event_ts_us)
         try:
-            completed = self._add_other_ids(ids, redone, rows)
-            for number in others:
+            completed = self._add_other_ids(ids, unusual_ids, rows)
+            for number in other_numbers:
                 if number.is_vector and not request.firsts[self._columns[number.columns[0]]]:
-                    continue
+                    continue  # the request omits this vector
                 rows.resize_for(number)
                 if self._max_ids is not None:
                     number.check_request(rows)
@@ -202,6 +254,7 @@ class CellFeatures:
                 numbers[:, self._layout.dense_slices[number.name]] = inputs
         except ModelError:
             return None  # the general path reports it
+
         if completed is None or rows.rejections:
             return None
         return RequestFeatures(completed, numbers, event_ts_us)
@@ -209,31 +262,35 @@ class CellFeatures:
     def _spare_ids(self, ids: FieldIds) -> float:
         """Return how many more IDs the request may have. Shared IDs count once for each candidate."""
         offsets = ids.entries.offsets
-        repeats = (ids.shared if offsets is None else offsets.item(ids.shared)) * (ids.size - 1)
+        shared_ids = ids.shared if offsets is None else offsets.item(ids.shared)
+        repeats = shared_ids * (ids.size - 1)
         count = len(ids.entries.fids) + repeats + self._constant_count * ids.size
         return (self._max_ids or np.inf) - count
 
     def _add_other_ids(
-        self, ids: FieldIds, redone: Sequence[FidFeature], rows: _CellRows
+        self, ids: FieldIds, unusual_ids: Sequence[FidFeature], rows: _CellRows
     ) -> FieldIds | None:
         """Add the features that the kernel left out or flagged. Return None if there are too many IDs."""
         size = ids.size
-        done = dict(self._constant_ids)
+        columns = dict(self._constant_ids)
         compiled = ids.columns(self._members) if self._members else {}
-        if redone:
-            ids = ids.without([self._fields[feature.name] for feature in redone])
+        if unusual_ids:
+            ids = ids.without([self._fields[feature.name] for feature in unusual_ids])
+
         spare = self._spare_ids(ids)
-        for feature in (*redone, *self._other_ids):
+        for feature in (*unusual_ids, *self._other_ids):
             if spare < 0:  # before a cross repeats a long list
                 return None
-            members = {name: done.get(name) or compiled[name] for name in feature.member_names}
+            members = {name: columns.get(name) or compiled[name] for name in feature.member_names}
             shared = {name: column for name, column in members.items() if has_one_example(column)}
             rows.resize_for(feature, varies=len(shared) < len(members))
             if rows.size > 1:
                 members |= {name: column.repeat(size) for name, column in shared.items()}
-            column = done[feature.name] = feature.extract(rows, members)
+            column = columns[feature.name] = feature.extract(rows, members)
+            # Shared IDs count once for each candidate, and a cross counts at least one ID for each.
             spare -= max(len(column.fids) * size // rows.size, size if members else 0)
-        added = {self._fields[name]: column for name, column in done.items()}
+
+        added = {self._fields[name]: column for name, column in columns.items()}
         return None if spare < 0 else ids.with_fields(added)
 
 
@@ -265,13 +322,15 @@ class _CellRows(InputRows):
 
     def numeric_column(self, feature: str, name: str) -> NumericColumn:
         request = self._request
-        at = self._places[name]
-        begin = request.firsts.item(at)
-        count = self.size if request.varies[at] else 1
+        index = self._places[name]
+        begin = request.firsts.item(index)
+        count = self.size if request.varies[index] else 1
         kinds = request.kinds[begin : begin + count]
         words = request.words[begin : begin + count]
         if wire.TEXT in kinds.tobytes() or not self.missing.is_usual:
             return parse_numbers(self.column(feature, name), self.missing)
+
+        # A cell's word is an integer, or the bits of a float64. A cell of kind 0 is missing.
         integers = np.where(kinds, words, np.nan)
         values = np.where(kinds == wire.NUMBER, words.view(np.float64), integers)
         return NumericColumn(values if count == self.size else values.repeat(self.size))

@@ -1,4 +1,9 @@
-"""Requests as tables of cells, which kernels parse from their bytes, and their conversion to Arrow columns."""
+"""Requests as tables of cells, which kernels parse from their bytes, and their conversion to Arrow columns.
+
+A cell has a kind, which is a bit flag, and a 64-bit word. The word is an integer, the bits of a float64, or
+begin << 32 | end, which is a range of bytes for a string and of cells for a list. The cell of column c for
+candidate i is firsts[c] + i * varies[c], so all candidates share the cell of a context column.
+"""
 
 from __future__ import annotations
 
@@ -62,34 +67,42 @@ class WireRequest(NamedTuple):
 
 
 def cells_to_columns(
-    requests: Sequence[WireRequest], of: I64, candidates: I64
+    requests: Sequence[WireRequest], owners: I64, candidates: I64
 ) -> dict[str, Column]:
-    """Return the columns that have a value in some row. Row i is candidates[i] of requests[of[i]].
+    """Return the columns that have a value in some row. Row i is candidates[i] of requests[owners[i]].
 
     The requests must have the same `columns`.
     """
     table = _Cells(requests)
     names = requests[0].columns
+    # Both are [columns, requests].
     firsts = np.array([request.firsts for request in requests]).T + table.cell_starts
     varies = np.array([request.varies for request in requests]).T
+
     columns = {}
-    size = len(of)
-    step = max(1, _CELLS_AT_ONCE // max(size, 1))
-    for begin in range(0, len(names), step):
-        part = slice(begin, begin + step)
-        cells = firsts[part].take(of, axis=1) + candidates * varies[part].take(of, axis=1)
-        types = np.bitwise_or.reduce(table.kinds[cells], axis=1)
-        for kind in {*types.tolist()} - {wire.NOTHING, wire.LIST}:
-            numbers = np.flatnonzero(types == kind)
-            alike = cells[numbers].reshape(-1)
+    size = len(owners)
+    columns_at_once = max(1, _CELLS_AT_ONCE // max(size, 1))
+    for begin in range(0, len(names), columns_at_once):
+        part = slice(begin, begin + columns_at_once)
+        # The index of each value's cell, as int64[columns, rows].
+        cells = firsts[part].take(owners, axis=1) + candidates * varies[part].take(owners, axis=1)
+        column_kinds = np.bitwise_or.reduce(table.kinds[cells], axis=1)
+
+        # Columns of one kind are converted as one long column. A bare LIST means that all lists are empty.
+        for kind in {*column_kinds.tolist()} - {wire.NOTHING, wire.LIST}:
+            members = np.flatnonzero(column_kinds == kind)
+            member_cells = cells[members].reshape(-1)
             # A context's value is converted once, and Arrow repeats it.
-            is_new = np.append(True, alike[1:] != alike[:-1])
-            values = table.to_column(alike[is_new], np.tile(of, len(numbers))[is_new])
-            if len(values) < len(alike):
+            is_new = np.append(True, member_cells[1:] != member_cells[:-1])
+            values = table.to_column(member_cells[is_new], np.tile(owners, len(members))[is_new])
+            if len(values) < len(member_cells):
                 values = take_rows(values, np.cumsum(is_new) - 1)
-            for at, number in enumerate(numbers.tolist()):
+
+            for position, member in enumerate(members.tolist()):
                 # A slice that is not copied would count the other columns' buffers in its size.
-                columns[names[begin + number]] = pa.concat_arrays([values.slice(at * size, size)])
+                columns[names[begin + member]] = pa.concat_arrays(
+                    [values.slice(position * size, size)]
+                )
     return {name: columns[name] for name in names if name in columns}
 
 
@@ -106,36 +119,43 @@ class _Cells:
         lengths = np.array([(len(request.kinds), len(request.body)) for request in requests])
         self.cell_starts, self._body_starts = (lengths.cumsum(axis=0) - lengths).T
 
-    def to_column(self, cells: I64, of: I64) -> Column:
-        """Convert cells of the requests `of` to a typed column. Mixed types become strings."""
+    def to_column(self, cells: I64, owners: I64) -> Column:
+        """Convert cells to a typed column. `owners` has each cell's request. Mixed types become strings."""
         kinds = self.kinds[cells]
         words = self._words[cells]
         types = int(np.bitwise_or.reduce(kinds))
         if types & wire.LIST:
+            # A single value becomes a list that holds its own cell.
             is_list = kinds >= wire.LIST
             lengths = np.where(is_list, _range_lengths(words), kinds != wire.NOTHING)
-            begins = np.where(is_list, self.cell_starts[of] + (words >> 32), cells)
+            begins = np.where(is_list, self.cell_starts[owners] + (words >> 32), cells)
             offsets, values = _expand_ranges(begins, lengths)
-            return ListColumn(offsets, self.to_column(values, of.repeat(lengths))).column
+            return ListColumn(offsets, self.to_column(values, owners.repeat(lengths))).column
+
         typed = [
-            self._typed_column(kind, words, kinds != kind, of)
+            self._typed_column(kind, words, kinds != kind, owners)
             for kind in (wire.TEXT, wire.INTEGER, wire.NUMBER, wire.BOOLEAN)
             if types & kind
         ]
         if len(typed) <= 1:
             return typed[0] if typed else pa.nulls(len(cells))
-        rows = zip(*(array.to_pylist() for array in typed), strict=True)
-        given = (next((value for value in row if value is not None), None) for row in rows)
-        return pa.array([as_string(value) for value in given], pa.string())
 
-    def _typed_column(self, kind: int, words: I64, is_empty: Bool, of: I64) -> Column:
+        # Each row has a value in at most one of the typed columns.
+        rows = zip(*(array.to_pylist() for array in typed), strict=True)
+        merged = (next((value for value in row if value is not None), None) for row in rows)
+        return pa.array([as_string(value) for value in merged], pa.string())
+
+    def _typed_column(self, kind: int, words: I64, is_empty: Bool, owners: I64) -> Column:
+        """Return the cells of one kind as a column, with nulls where `is_empty`."""
         mask: Any = is_empty if is_empty.any() else None
         if kind != wire.TEXT:
             values: Any = words.view(np.float64) if kind == wire.NUMBER else words
             column: Column = pa.array(values != 0 if kind == wire.BOOLEAN else values, mask=mask)
             return column
-        begins = self._body_starts[of] + (words >> 32)
+
+        begins = self._body_starts[owners] + (words >> 32)
         offsets, places = _expand_ranges(begins, _range_lengths(words) * ~is_empty)
+        # Arrow stores strings as a validity bitmap, offsets and bytes.
         buffers: Any = [
             None if mask is None else pa.array(~mask).buffers()[1],
             pa.py_buffer(offsets.astype(np.int32).data),

@@ -77,6 +77,7 @@ def read_context(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -
     """Return a request's context. It is validated as in read_query(), and raises the same errors."""
     messages = request.context
     check_column_count(len(messages))
+
     values = {}
     kinds = {}
     histories = {}
@@ -86,11 +87,13 @@ def read_context(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -
         message = messages[name]
         if (kind := message.WhichOneof("kind")) is None:
             raise no_value_error(name)
+
         value = getattr(message, kind).values[:] if kind in PLURALS else getattr(message, kind)
         if name in rules.histories and name not in rules.fields:
             histories[name] = rules.history_items(name, value if kind in PLURALS else [value])
         else:
-            values[name], kinds[name] = value, kind
+            values[name] = value
+            kinds[name] = kind
     return Context(values, kinds, rules, event_time(request, now_us), histories)
 
 
@@ -108,6 +111,7 @@ def contexts_to_columns(contexts: Sequence[Context]) -> dict[str, Column]:
 
 
 def _count_bytes(value: object) -> int:
+    """Return a value's size in Arrow, in which a string has a 4-byte offset and a number takes 8 bytes."""
     if isinstance(value, list):
         return sum(map(_count_bytes, value))
     return 4 + len(value.encode()) if isinstance(value, str) else 8

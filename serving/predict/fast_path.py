@@ -25,8 +25,9 @@ from trilith.serving.predict.warm_up import typical_numbers
 from trilith.serving.requests import packed_request
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
+    from trilith.base.arrays import I32
     from trilith.model.features import FeatureSpec
 
 
@@ -52,17 +53,12 @@ class FastPathReader:
         fields = input_fields(self._spec)
         counted = {*self._spec.counted_feature_names}
         fields |= {f.name: f for f in others if f.name not in fields and f.name not in counted}
+
         names = [name.encode() for name in fields]
-        index = np.full(4 << len(names).bit_length(), -1, np.int32)
-        for column, name in enumerate(names):
-            at = xxh3_64_intdigest(name[:LONGEST]) % len(index)
-            while index[at] >= 0:
-                at = (at + 1) % len(index)
-            index[at] = column
         arrays = (
             np.frombuffer(b"".join(names) or b"\0", np.uint8).copy(),
             np.cumsum([0, *map(len, names)]).astype(np.int32),
-            index,
+            _build_name_index(names),
             np.array([field.multi_valued for field in fields.values()], np.bool_),
         )
         self._columns = tuple(fields), arrays  # one attribute, because requests read it meanwhile
@@ -75,19 +71,29 @@ class FastPathReader:
         """Return warm-up requests that together exercise every kernel of the fast path. Only the last is large."""
         vectors = {name for f in self._spec.dense if f.is_vector for name in f.columns}
         columns = [name for name in self._spec.columns if name not in vectors]
+
         # Each kind of input must exceed BRIEF values. More candidates would only enlarge a wide model's buffers.
         layout = self._spec.layout
-        ids = sum(f.reads == "id" and f.name not in self._spec.held for f in self._spec.features)
-        widths = ids or 1, len(layout.normalised), layout.counted, layout.paired
-        many = max(1, min(BRIEF // min(filter(None, widths)) + 1, self._max_candidates))
-        numbers = typical_numbers(self._spec)
+        id_count = sum(
+            f.reads == "id" and f.name not in self._spec.held for f in self._spec.features
+        )
+        widths = max(id_count, 1), len(layout.normalised), layout.counted, layout.paired
+        narrowest = min(width for width in widths if width)
+        large_size = max(1, min(BRIEF // narrowest + 1, self._max_candidates))
+
         return [
-            packed_request(
-                {name: numbers.get(name, 1) for name in columns[own:]},
-                {name: [numbers.get(name, 1 + at) for at in range(size)] for name in columns[:own]},
-            ).SerializeToString()
-            for own, size in ((len(columns), 2), (1, 1), (len(columns), many))
+            self._synthetic_request(shared=[], varying=columns, size=2),
+            self._synthetic_request(shared=columns[1:], varying=columns[:1], size=1),
+            self._synthetic_request(shared=[], varying=columns, size=large_size),
         ]
+
+    def _synthetic_request(self, shared: Sequence[str], varying: Sequence[str], size: int) -> bytes:
+        numbers = typical_numbers(self._spec)
+        context = {name: numbers.get(name, 1) for name in shared}
+        candidates = {
+            name: [numbers.get(name, 1 + index) for index in range(size)] for name in varying
+        }
+        return packed_request(context, candidates).SerializeToString()
 
     def extract_features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """Return the request's features at an event time, or None if it needs the general path."""
@@ -96,14 +102,17 @@ class FastPathReader:
         return self._features.extract(request, event_ts_us)
 
     def _parse_body(self, body: bytes) -> WireRequest | None:
+        """Parse a request into cells, or return None if it is invalid or unusual."""
         data = np.frombuffer(body, np.uint8)
         outline = np.empty(wire.OUTLINE, np.int64)
         if not wire.read_outline(data, outline):
             return None
-        found: list[int] = outline.tolist()
-        size = found[wire.SIZE]
-        if size > self._max_candidates or found[wire.TIME] < 0:
+        # A string or a message has two consecutive entries: its start and its end in the body.
+        header: list[int] = outline.tolist()
+        size = header[wire.SIZE]
+        if size > self._max_candidates or header[wire.TIME] < 0:
             return None
+
         columns, arrays = self._columns
         capacity = len(columns) * size + len(body)
         if capacity >= 1 << 31:  # a list's range of cells must fit in a word
@@ -115,21 +124,23 @@ class FastPathReader:
         used, context_bytes = wire.read_cells(data, outline, *arrays, kinds, words, firsts, varies)
         if used < 0:
             return None
+
         explore = None
-        if begin := found[wire.EXPLORE]:
+        if begin := header[wire.EXPLORE]:
             try:
-                explore = pb.Explore.FromString(body[begin : found[wire.EXPLORE + 1]])
+                explore = pb.Explore.FromString(body[begin : header[wire.EXPLORE + 1]])
             except DecodeError:
                 return None
+
         return WireRequest(
             body,
             size,
-            body[found[wire.MODEL] : found[wire.MODEL + 1]].decode(),
-            body[found[wire.REQUEST_ID] : found[wire.REQUEST_ID + 1]].decode(),
-            found[wire.TIME] if found[wire.HAS_TIME] else None,
-            found[wire.PLACES],
-            found[wire.WILL_REPORT] != 0,
-            found[wire.DRY_RUN] != 0,
+            body[header[wire.MODEL] : header[wire.MODEL + 1]].decode(),
+            body[header[wire.REQUEST_ID] : header[wire.REQUEST_ID + 1]].decode(),
+            header[wire.TIME] if header[wire.HAS_TIME] else None,
+            header[wire.PLACES],
+            header[wire.WILL_REPORT] != 0,
+            header[wire.DRY_RUN] != 0,
             explore,
             columns,
             data,
@@ -139,3 +150,14 @@ class FastPathReader:
             varies,
             int(context_bytes),
         )
+
+
+def _build_name_index(names: Sequence[bytes]) -> I32:
+    """Return a hash table from names to their indices, with linear probing. An empty slot holds -1."""
+    slots = np.full(4 << len(names).bit_length(), -1, np.int32)  # at most a quarter full
+    for column, name in enumerate(names):
+        slot = xxh3_64_intdigest(name[:LONGEST]) % len(slots)
+        while slots[slot] >= 0:
+            slot = (slot + 1) % len(slots)
+        slots[slot] = column
+    return slots

@@ -51,8 +51,8 @@ def query_history_items(spec: FeatureSpec, history: History, query: Query | Cont
         fids.append(_hash_to_fids(spec, prefix, query.session[::-1]))
     if history.name in query.histories:
         fids.append(_hash_to_fids(spec, prefix, query.histories[history.name]))
-    found = np.concatenate(fids)
-    return found[~is_missing(found)]
+    items = np.concatenate(fids)
+    return items[~is_missing(items)]
 
 
 def add_query_histories(
@@ -61,19 +61,23 @@ def add_query_histories(
     """Return a query's completed batch with the items that the query adds to its histories."""
     if not (query.histories or query.session or query.guest):
         return batch
+
+    user_histories = user_history_features(spec) if query.guest else []
     columns = dict(batch.columns)
-    for histories in (enricher for enricher in spec.enrichers if isinstance(enricher, Histories)):
-        for feature in histories.features:
-            if query.guest and any(feature.by == own.by for own in user_history_features(spec)[:1]):
-                guest = guest_user_fids(spec, query.guest)
-                merged = histories.merged_history(
-                    feature, np.append(columns[feature.by].fids[:1], guest), pull
+    for enricher in spec.enrichers:
+        if not isinstance(enricher, Histories):
+            continue
+        for feature in enricher.features:
+            if user_histories and feature.by == user_histories[0].by:
+                user_and_guest = np.append(
+                    columns[feature.by].fids[:1], guest_user_fids(spec, query.guest)
                 )
+                merged = enricher.merged_history(feature, user_and_guest, pull)
                 columns[feature.name] = merged.take(np.zeros(batch.size, np.int64))
-            if len(given := query_history_items(spec, feature, query)):
-                columns[feature.name] = _prepend_items(
-                    given[: feature.last], columns[feature.name], feature.last
-                )
+
+            items = query_history_items(spec, feature, query)[: feature.last]
+            if len(items):
+                columns[feature.name] = _prepend_items(items, columns[feature.name], feature.last)
     return replace(batch, columns=columns)
 
 
@@ -81,22 +85,27 @@ def collapse_identical(column: FidColumn, size: int) -> FidColumn:
     """Return only the first of a column's `size` examples if all have the same IDs and weights, or else the column."""
     is_shared = has_identical_rows(column.fids.view(np.int64), column.offsets, size)
     if is_shared and column.weights is not None:
-        is_shared = bool(
-            (column.weights.reshape(size, -1) == column.weights[: len(column.fids) // size]).all()
-        )
+        first_weights = column.weights[: len(column.fids) // size]
+        is_shared = bool((column.weights.reshape(size, -1) == first_weights).all())
     return column.slice(slice(0, 1)) if is_shared else column
 
 
-def _prepend_items(given: U64, stored: FidColumn, most: int) -> FidColumn:
-    """Put items before each example's stored items. An item that is in both counts only as given."""
-    indexes = np.arange(len(stored.lengths))
-    if len(indexes) > 1 and has_one_example(shared := collapse_identical(stored, len(indexes))):
-        return _prepend_items(given, shared, most).repeat(len(indexes))
-    is_kept = ~np.isin(stored.fids, given)
-    owners = np.append(np.repeat(indexes, len(given)), np.repeat(indexes, stored.lengths)[is_kept])
-    fids = np.append(np.tile(given, len(indexes)), stored.fids[is_kept])
+def _prepend_items(items: U64, stored: FidColumn, max_items: int) -> FidColumn:
+    """Put items before each example's stored items. A stored item that is among them moves to the front."""
+    examples = np.arange(len(stored.lengths))
+    if len(examples) > 1:
+        shared = collapse_identical(stored, len(examples))
+        if has_one_example(shared):
+            return _prepend_items(items, shared, max_items).repeat(len(examples))
+
+    # List all new entries before all stored ones, and then sort them stably by their example.
+    is_kept = ~np.isin(stored.fids, items)
+    owners = np.append(
+        np.repeat(examples, len(items)), np.repeat(examples, stored.lengths)[is_kept]
+    )
+    fids = np.append(np.tile(items, len(examples)), stored.fids[is_kept])
     offsets = np.append(0, np.cumsum(np.bincount(owners)))
-    return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(indexes, most)
+    return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(examples, max_items)
 
 
 def _hash_to_fids(spec: FeatureSpec, prefix: np.uint64, texts: Sequence[str]) -> U64:

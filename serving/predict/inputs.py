@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.columns.arrow import ListColumn
-from trilith.model.features import MultiValued
+from trilith.model.features import DenseFeature, MultiValued
 from trilith.serving.errors import FeatureValueError
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.model.columns.arrow import Column
-    from trilith.model.features import FeatureSpec
+    from trilith.model.features import Feature, FeatureSpec
 
 # The types of values in a request.
 TYPES = ("string", "int", "number", "bool")
@@ -56,26 +56,30 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
 
     A computed column is replaced by its inputs. Crosses and time features add no columns.
     """
-    of = {column.name: column.of for column in spec.computed}
-    sizes = {feature.name: feature.size for feature in spec.dense if feature.has_many}
     fields: dict[str, InputField] = {}
     for feature in spec.features:
         for column in feature.columns:
-            required = feature.is_required and feature.name not in spec.held
-            is_weights = isinstance(feature, MultiValued) and column == feature.weights
-            kind = "weights" if is_weights else feature.kind
-            size = sizes.get(feature.name)
-            found = [InputField(column, kind, feature.has_many, required, size=size)]
-            if column in of:
-                found = [InputField(name, "computed") for name in of[column]]
-            others = dict.fromkeys((feature.name, column))
-            for field in found:
-                field = replace(
-                    field, features=tuple(name for name in others if name != field.name)
+            for field in _fields_of_column(spec, feature, column):
+                other_names = dict.fromkeys(
+                    name for name in (feature.name, column) if name != field.name
                 )
-                before = fields.get(field.name)
-                fields[field.name] = field if before is None else _merge_fields(before, field)
+                field = replace(field, features=tuple(other_names))
+                earlier = fields.get(field.name)
+                fields[field.name] = field if earlier is None else _merge_fields(earlier, field)
     return fields
+
+
+def _fields_of_column(spec: FeatureSpec, feature: Feature, column: str) -> list[InputField]:
+    """Return the request columns behind one column of a feature."""
+    for computed in spec.computed:
+        if computed.name == column:
+            return [InputField(name, "computed") for name in computed.of]
+
+    is_weights = isinstance(feature, MultiValued) and column == feature.weights
+    kind = "weights" if is_weights else feature.kind
+    required = feature.is_required and feature.name not in spec.held
+    size = feature.size if isinstance(feature, DenseFeature) and feature.has_many else None
+    return [InputField(column, kind, feature.has_many, required, size=size)]
 
 
 def build_column(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
@@ -99,7 +103,10 @@ def list_column(name: str, values: Column, lengths: I64) -> Column:
 
 
 def _merge_fields(first: InputField, other: InputField) -> InputField:
-    kinds = [first.kind, *([other.kind] if other.kind not in first.kind.split("+") else [])]
+    """Return the description of a column that two features read."""
+    kinds = first.kind.split("+")
+    if other.kind not in kinds:
+        kinds.append(other.kind)
     return replace(
         first,
         kind="+".join(kinds),

@@ -5,42 +5,32 @@ from __future__ import annotations
 import math
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
-from trilith.base.jit.decorators import BRIEF
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.bandit.features import HEADS
 from trilith.model.batch import Batch, FidColumn, Inputs
-from trilith.model.columns.computed import SUBJECT as COMPUTED
-from trilith.model.columns.values import format_scalar
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
 from trilith.model.features.candidates import Candidates, FieldIds
-from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
-from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
-from trilith.model.kernels.pooling import POOLING_CODES
 from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
-from trilith.model.model import prepare_for_inference
-from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
 from trilith.ps.withdrawals import ServedWithdrawals
-from trilith.serving.errors import BadRequestError, FeatureValueError, NonFiniteOutputError
+from trilith.serving.errors import BadRequestError
+from trilith.serving.exploration.choice import choose_slate
 from trilith.serving.exploration.policies import (
     BEST_FIRST,
     Explore,
     Optimistic,
     SlateRequest,
-    Thompson,
-    sample_slate,
 )
 from trilith.serving.exploration.uncertainty import (
     Uncertainty,
@@ -48,34 +38,41 @@ from trilith.serving.exploration.uncertainty import (
     core_uncertainty_fn,
     estimate_uncertainty,
 )
+from trilith.serving.predict.candidate_rows import CandidateReader
+from trilith.serving.predict.enriched_fields import find_enriched_fields
+from trilith.serving.predict.failures import invalid_candidate_error, non_finite_error
 from trilith.serving.predict.given_histories import add_query_histories, collapse_identical
 from trilith.serving.predict.inputs import input_fields
-from trilith.serving.predict.query import Query
-from trilith.serving.predict.warm_up import allow_undefined_outputs, typical_numbers
+from trilith.serving.predict.warm_up import (
+    allow_undefined_outputs,
+    large_batch_size,
+    synthetic_query,
+    touch_blas_memory,
+    warm_up_pipeline,
+    warm_up_sampling,
+)
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
 from trilith.serving.replica.evidence import is_evidence_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping
 
-    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.base.clock import Clock
     from trilith.model.features import FeatureSpec
-    from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
-    from trilith.serving.exploration.policies import Policy, Slate
+    from trilith.serving.exploration.policies import Policy
     from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.inputs import InputField
+    from trilith.serving.predict.query import Query
     from trilith.serving.replica.deleted_rows import DeletedRows
-    from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import ModelWeights, WeightSource
 
+    # The fields `order` and `shared` of Candidates.
     FieldOrder = tuple[I64, int]
 
 
-# A matrix size that fills OpenBLAS's packing buffers. 400 would be enough.
-_BLAS_SIDE = 512
 _NO_TIMES = np.empty(0, np.int64)
 
 
@@ -107,26 +104,19 @@ class Predictor:
         self.spec = spec
         self.make_model = make_model
         self.withdrawals = ServedWithdrawals()
+
         self._clock = clock
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
-        self._tables = [*spec.tables]
-        fields = spec.layout.fields
+        self._candidates = CandidateReader(spec)
+        self._key_fields, self._repeated_fields, self._filled_fields = find_enriched_fields(spec)
+        self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
+        self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
+
+        # Most models score Candidates, which hold the context once. The others need a Batch, which repeats it.
         # A bandit's heads are too wide to pad other rows to, and it would solve those rows as heads.
         self._needs_batch = not spec.tables or HEADS in spec.tables
-        self._shares_histories = not self._needs_batch and any(field.longest for field in fields)
-        self._poolings = np.array([POOLING_CODES[f.pooling] for f in fields], np.int64)
-        self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
-        keys = {name for enricher in spec.enrichers for name in enricher.key_features}
-        filled = {name for enricher in spec.enrichers for name in enricher.id_columns}
-        # Unlike counts, histories and attributes need a time and their IDs for each candidate.
-        stored = (own for own in spec.enrichers if not isinstance(own, CountingEnricher))
-        repeated = {name for enricher in stored for name in enricher.key_features}
-        repeated.update(filled, *(f.member_names for f in spec.features if f.name in filled))
-        keys -= repeated
-        self._key_fields = [at for at, field in enumerate(fields) if field.name in keys]
-        self._repeated_fields = [at for at, field in enumerate(fields) if field.name in repeated]
-        self._filled_fields = {at: f.name for at, f in enumerate(fields) if f.name in filled}
-        self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
+        has_sequences = any(field.longest for field in spec.layout.fields)
+        self._shares_histories = has_sequences and not self._needs_batch
 
     @cached_property
     def has_own_uncertainty(self) -> bool:
@@ -165,19 +155,26 @@ class Predictor:
         item = None if self._item is None else self.spec.fid_features[self._item]
         if wanted and item and item.columns[0] not in query.context.schema.names:
             wanted = wanted._replace(items=batch.columns[item.name].fids)
-        if not (self._shares_histories and (query.histories or self.spec.computed)):
-            return self.with_served_features(self.predict_batch(batch, wanted), batch)
+
         # The fast path cannot parse such a request, but its histories should be encoded only once too.
+        if self._shares_histories and (query.histories or self.spec.computed):
+            prediction = self._predict_with_shared_fields(batch, wanted)
+        else:
+            prediction = self.predict_batch(batch, wanted)
+        return self.with_served_features(prediction, batch)
+
+    def _predict_with_shared_fields(self, batch: Batch, wanted: SlateRequest | None) -> Prediction:
+        """Score a batch as candidates, which share each field that is the same in all examples."""
         layout = self.spec.layout
         size = batch.size
         columns = (collapse_identical(batch.columns[name], size) for name in layout.field_names)
-        ids = FieldIds(layout, size, np.empty(0, np.int64), 0, FidColumn.empty(0))
-        ids = ids.with_fields(dict(enumerate(columns)))
+        no_fields = FieldIds(layout, size, np.empty(0, np.int64), 0, FidColumn.empty(0))
+        ids = no_fields.with_fields(dict(enumerate(columns)))
+
         with self._borrow_pipeline() as (model, lookups):
-            candidates, weights = self._read_candidates(ids, batch.dense, lookups)
+            candidates, weights = self._candidates.read(self.weights, ids, batch.dense, lookups)
             logits = model.forward_candidates(candidates)
-            found = self._build_prediction(model, logits, candidates, weights, wanted)
-        return self.with_served_features(found, batch)
+            return self._build_prediction(model, logits, candidates, weights, wanted)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
         """Score candidates and choose a slate, seeded by the request ID. Raises like predict()."""
@@ -203,22 +200,25 @@ class Predictor:
         layout = self.spec.layout
         try:
             head = SingleHeadView(model, model.loss, label)
-            found = explain(head, inputs, layout, self.spec.neutral_inputs)
+            explanation = explain(head, inputs, layout, self.spec.neutral_inputs)
         except ModelError as error:
             raise BadRequestError(str(error)) from error
-        if not np.isfinite(found.logit):
+        if not np.isfinite(explanation.logit):
             raise non_finite_error(weights.version)
-        unknown = {
+
+        reads_by_feature = {
             field.name: self.weights.read({field.table: np.unique(batch.columns[field.name].fids)})
             for field in layout.fields
         }
-        logit = np.array([found.logit], dtype=np.float32)
+        logit = np.array([explanation.logit], dtype=np.float32)
         return ExplainedPrediction(
             probability=float(head.loss.predictions(logit)[0]),
-            explanation=found,
+            explanation=explanation,
             version=weights.version,
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
-            unknown_fids={name: sum(read.unknown.values()) for name, read in unknown.items()},
+            unknown_fids={
+                name: sum(read.unknown.values()) for name, read in reads_by_feature.items()
+            },
         )
 
     def build_batch(self, query: Query) -> Batch:
@@ -236,12 +236,13 @@ class Predictor:
             )
         except ModelError as error:
             raise BadRequestError(str(error)) from error
+
         if extracted.rejections and not query.synthetic:
-            raise _invalid_candidate_error(extracted, candidates, context or query.context)
+            raise invalid_candidate_error(extracted, candidates, context or query.context)
         return Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
 
     def enrich_batch(self, batch: Batch, slates: I64 | None = None) -> Batch:
-        """Return the batch with strangers for deleted IDs, and with its stored features. Raises NotReadyError.
+        """Replace the batch's deleted IDs by unknown ones, and fill in its stored features. Raises NotReadyError.
 
         slates: The slate offsets, including the end of the last. If None, the batch is one slate.
         """
@@ -249,6 +250,7 @@ class Predictor:
             batch = deleted.replace_in_batch(batch, self.spec)
         if not self.spec.enrichers:
             return batch
+
         # By the wall clock, all windows of statistics would be empty after a pause in the stream.
         now_us = self.weights.read({}).version.newest_event_ts_us
         with self._borrow_pipeline() as (_, lookups):
@@ -260,13 +262,11 @@ class Predictor:
         """Return the rows of the given feature IDs, by table. Raises NotReadyError."""
         return self.weights.read(fids).rows
 
-    def with_served_features(self, found: Prediction, batch: Batch) -> Prediction:
+    def with_served_features(self, prediction: Prediction, batch: Batch) -> Prediction:
         """Attach the batch's stateful feature values to a prediction, for the impression log."""
-        return (
-            replace(found, known=ServedFeatures(self.spec, batch.columns, batch.dense))
-            if self.spec.is_stateful
-            else found
-        )
+        if not self.spec.is_stateful:
+            return prediction
+        return replace(prediction, known=ServedFeatures(self.spec, batch.columns, batch.dense))
 
     def predict_batch(
         self, batch: Batch, wanted: SlateRequest | None = None, *, fields: FieldOrder | None = None
@@ -276,9 +276,8 @@ class Predictor:
         fields: If the examples are candidates for one context, the result of order_fields().
         """
         with self._borrow_pipeline() as (model, lookups):
-            return self._build_prediction(
-                model, *self._forward(model, lookups, batch, fields), wanted
-            )
+            logits, inputs, weights = self._forward(model, lookups, batch, fields)
+            return self._build_prediction(model, logits, inputs, weights, wanted)
 
     def predict_with_uncertainty(
         self, batch: Batch, fields: FieldOrder | None = None, *, explores: bool = True
@@ -286,26 +285,26 @@ class Predictor:
         """Return a batch's prediction with the first label's log odds, and their uncertainty if `explores`."""
         with self._borrow_pipeline() as (model, lookups):
             logits, inputs, weights = self._forward(model, lookups, batch, fields)
-            found = self._build_prediction(model, logits, inputs, weights)
-            logits = (
-                logits[:, 0] if found.heads else _log_odds(model.loss, logits, found.probabilities)
-            ).copy()
-            spread = self._compute_uncertainty(model, inputs, weights) if explores else None
-            return found, logits, spread
+            prediction = self._build_prediction(model, logits, inputs, weights)
+            if prediction.heads:
+                logits = logits[:, 0].copy()
+            else:
+                logits = _log_odds(model.loss, logits, prediction.probabilities).copy()
+            uncertainty = self._compute_uncertainty(model, inputs, weights) if explores else None
+            return prediction, logits, uncertainty
 
     def order_fields(self, shared: Container[str]) -> FieldOrder | None:
         """Return `order` and `shared` of Candidates that share some features, or None if the model needs batches."""
         fields = self.spec.layout.fields
         # In a training process, the kernels for candidates would only add to the compile time.
-        if (
-            self.weights is not self.replica
-            or len(self.spec.tables) != 1
-            or any(field.pooling for field in fields)
-        ):
+        if self.weights is not self.replica:
+            return None
+        if len(self.spec.tables) != 1 or any(field.pooling for field in fields):
             return None
         with self._borrow_pipeline() as (model, _):
             if not hasattr(model.core, "forward_candidates"):
                 return None
+
         varies = [field.name not in shared for field in fields]
         return np.argsort(varies, kind="stable"), varies.count(False)
 
@@ -315,39 +314,14 @@ class Predictor:
         if fields is None:
             inputs, weights = self.inputs(batch, lookups)
             return model.forward(inputs), inputs, weights
+
         layout = self.spec.layout
-        (order, shared) = fields
-        columns = [batch.columns[layout.fields[at].name].fids for at in order.tolist()]
+        order, shared = fields
+        columns = [batch.columns[layout.fields[index].name].fids for index in order.tolist()]
         columns[:shared] = [column[:1] for column in columns[:shared]]
         ids = FieldIds(layout, batch.size, order, shared, FidColumn(np.concatenate(columns)))
-        candidates, weights = self._read_candidates(ids, batch.dense, lookups)
+        candidates, weights = self._candidates.read(self.weights, ids, batch.dense, lookups)
         return model.forward_candidates(candidates), candidates, weights
-
-    def _read_candidates(
-        self, ids: FieldIds, numbers: F32, lookups: LookupBuilder
-    ) -> tuple[Candidates, ModelWeights]:
-        fids, places = lookups.unique(ids.entries.fids)
-        widths = None
-        if len(self._tables) == 1:
-            weights = self.weights.read({self._tables[0]: fids})
-            rows = weights.rows[self._tables[0]]
-        else:
-            positions = ids.layout.split_by_table(fids)
-            weights = self.weights.read({table: fids[at] for table, at in positions.items()})
-            widths = {table: weights.rows[table].shape[1] for table in positions}
-            # Renumbering the IDs by table is cheaper than moving each row to its ID's position.
-            order = np.concatenate([*positions.values()])
-            widest = max(widths.values())
-            ranks = np.empty_like(order)
-            ranks[order] = np.arange(len(order))
-            fids = fids[order]
-            places = ranks[places]
-            rows = np.concatenate([_pad_rows(weights.rows[table], widest) for table in positions])
-        given = places, fids, rows, numbers, weights.dense, None, widths
-        candidates = Candidates(ids.layout, ids.size, ids.order, ids.shared, *given)
-        if ids.entries.offsets is not None:
-            candidates = candidates.pooled(ids.entries.offsets, self._poolings, ids.entries.weights)
-        return candidates, weights
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
         """Fill in a batch's count, history and attribute features, and then score each example."""
@@ -369,25 +343,33 @@ class Predictor:
                 needs_batch = True
             else:
                 features = features._replace(ids=replaced)
+
         ids = features.ids
-        known = None
-        if wanted and self._item is not None and len(items := ids.of_field(self._item)) > 1:
-            wanted = wanted._replace(items=items)
+        if wanted and self._item is not None:
+            items = ids.of_field(self._item)
+            if len(items) > 1:
+                wanted = wanted._replace(items=items)
         if needs_batch:
             batch = self.enrich_batch(features.to_batch())
             return self.with_served_features(self.predict_batch(batch, wanted), batch)
-        tools = self._acquire_pipeline()
+
+        # This is _borrow_pipeline() without the cost of a context manager.
+        borrowed = self._acquire_pipeline()
         try:
-            model, lookups = tools
+            model, lookups = borrowed
+            served = None
+            # Stored IDs must be filled in before their embeddings are read. Numbers can follow that read.
             if self._filled_fields:
-                ids, known = self._enrich_features(features, lookups, self.weights.read({}))
-            candidates, weights = self._read_candidates(ids, features.numbers, lookups)
-            if self.spec.enrichers and known is None:
-                _, known = self._enrich_features(features, lookups, weights)
+                ids, served = self._enrich_features(features, lookups, self.weights.read({}))
+            candidates, weights = self._candidates.read(
+                self.weights, ids, features.numbers, lookups
+            )
+            if self.spec.enrichers and served is None:
+                _, served = self._enrich_features(features, lookups, weights)
             logits = model.forward_candidates(candidates)
-            return self._build_prediction(model, logits, candidates, weights, wanted, known)
+            return self._build_prediction(model, logits, candidates, weights, wanted, served)
         finally:
-            self._idle_pipelines.append(tools)
+            self._idle_pipelines.append(borrowed)
 
     def _enrich_features(
         self, features: RequestFeatures, lookups: LookupBuilder, weights: ModelWeights
@@ -399,15 +381,17 @@ class Predictor:
         if self._repeated_fields:
             keys |= ids.columns(self._repeated_fields, repeat=True)
             times = np.full(ids.size, features.event_ts_us, np.int64)
+
         batch = Batch(ids.size, keys, features.numbers, times)
         now_us = weights.version.newest_event_ts_us
         examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
         self.spec.enrichment.run(examples, self.pull)
+
         served = {}
         filled = {}
-        for at, name in self._filled_fields.items():
+        for index, name in self._filled_fields.items():
             column = served[name] = examples.columns[name]
-            filled[at] = collapse_identical(column, ids.size)
+            filled[index] = collapse_identical(column, ids.size)
         if filled:
             ids = ids.without([*filled]).with_fields(filled)
         return ids, ServedFeatures(self.spec, served, features.numbers)
@@ -423,34 +407,34 @@ class Predictor:
     ) -> Prediction:
         """Convert the logits (float32[n] or [n, heads]) of the model's last forward pass to a Prediction."""
         loss = model.loss
-        found = finite_predictions(loss, logits)
-        if found is None:
+        predictions = finite_predictions(loss, logits)
+        if predictions is None:
             raise non_finite_error(weights.version)
-        first = found[:, 0].copy() if loss.heads else found
+        first_label = predictions[:, 0].copy() if loss.heads else predictions
+        values = self.spec.value.expected(predictions) if self.spec.value and loss.heads else None
+
         slate = None
-        spread = None
-        values = self.spec.value.expected(found) if self.spec.value and loss.heads else None
+        uncertainty = None
         if wanted is not None:
-            scores = first if values is None else values
-            spread = self._compute_uncertainty(model, inputs, weights)
+            uncertainty = self._compute_uncertainty(model, inputs, weights)
+            deviations = None if uncertainty is None else uncertainty.own
             is_binary = not (loss.heads or loss.of_numbers)
-            own = None if spread is None else spread.own
-            slate = choose_slate(
-                wanted,
-                _log_odds(loss, logits, first) if is_binary else scores,
-                own,
-                are_logits=is_binary,
-            )
+            if is_binary:
+                scores = _log_odds(loss, logits, first_label)
+            else:
+                scores = first_label if values is None else values
+            slate = choose_slate(wanted, scores, deviations, are_logits=is_binary)
+
         return Prediction(
-            probabilities=first,
+            probabilities=first_label,
             loss=loss.name,
-            heads=dict(zip(loss.heads, found.T, strict=False)) if loss.heads else {},
+            heads=dict(zip(loss.heads, predictions.T, strict=False)) if loss.heads else {},
             version=weights.version,
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             unknown_fids=weights.unknown,
             model=self.name,
             slate=slate,
-            deviations=None if spread is None else spread.deviations.astype(np.float32),
+            deviations=None if uncertainty is None else uncertainty.deviations.astype(np.float32),
             known=known,
             values=values,
         )
@@ -458,27 +442,30 @@ class Predictor:
     def _compute_uncertainty(
         self, model: Pipeline, inputs: Inputs | Candidates, weights: ModelWeights
     ) -> Uncertainty | None:
+        """Return the model's own estimate, or else one from the evidence for each ID, if the replica keeps it."""
         if (estimate := core_uncertainty_fn(model)) is not None:
             # The copies outlive the model's scratch memory.
-            found = Uncertainty(*map(np.array, estimate()))
-            if not math.isfinite(found.own.sum()):
+            of_model = Uncertainty(*map(np.array, estimate()))
+            if not math.isfinite(of_model.own.sum()):
                 raise non_finite_error(weights.version)
-            return found
+            return of_model
+
         if isinstance(inputs, Candidates):
-            spread = candidates_uncertainty(inputs, self.replica.store_factories, self.weights)
+            uncertainty = candidates_uncertainty(inputs, self.replica.store_factories, self.weights)
         else:
-            spread = estimate_uncertainty(
+            uncertainty = estimate_uncertainty(
                 self.spec.layout, inputs, self.replica.store_factories, self.weights
             )
-        if spread is not None and model.floors:  # policies then choose as without the floor
-            spread.own[:] *= weights.dense[model.floors[0].variable][SLOPE]
-        return spread
+
+        if uncertainty is not None and model.floors:  # policies then choose as without the floor
+            uncertainty.own[:] *= weights.dense[model.floors[0].variable][SLOPE]
+        return uncertainty
 
     def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
         """Read the weights for a batch and return the model's inputs. Raises NotReadyError."""
-        found = lookups.build(batch)
-        weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
-        return Inputs(batch, found, weights.rows, weights.dense), weights
+        by_table = lookups.build(batch)
+        weights = self.weights.read({table: lookup.fids for table, lookup in by_table.items()})
+        return Inputs(batch, by_table, weights.rows, weights.dense), weights
 
     @contextmanager
     def without_layers(self) -> Iterator[Predictor]:
@@ -491,40 +478,31 @@ class Predictor:
 
         The replica must be ready. Raises NotReadyError, or ServingError if the weights are damaged.
         """
-        single_row = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
-        _touch_blas_memory()
+        touch_blas_memory()
         with self._borrow_pipeline() as (model, _):
-            prepare_for_inference(model.core)
-            if model.is_layered:
-                warm_up_layers(backward=False)
-            heads = (len(model.loss.heads),) if model.loss.heads else ()
-            finite_predictions(model.loss, np.zeros((BRIEF + 1, *heads), np.float32))
-        numbers = typical_numbers(self.spec)
+            warm_up_pipeline(model)
+
         for value in ("1", 1):  # strings and integers use different kernels
-            context = pa.RecordBatch.from_pydict(
-                {name: [numbers.get(name, value)] for name in self.fields}
-            )
-            query = Query(single_row, context, self._clock.now_us(), synthetic=True)
+            query = synthetic_query(self.spec, self.fields, value, self._clock.now_us())
             batch = self.build_batch(query)
         with allow_undefined_outputs(self.weights):
             self.explore(query, Explore(self.default_policy), "")
         with self.without_layers() as cheap:  # an explanation scores thousands of such copies
-            layout = self.spec.layout
-            many = BRIEF // (len(layout.normalised) or layout.dense_width or BRIEF) + 1
-            cheap.predict_batch(select_rows(batch, np.zeros(many, np.int64)))
+            copies = select_rows(batch, np.zeros(large_batch_size(self.spec), np.int64))
+            cheap.predict_batch(copies)
+
         # With selection rules, Recommend gets deviations from counts, even if the model has none.
         has_deviations = self.default_policy.needs_deviations or self.spec.selection is not None
-        policy = Thompson() if has_deviations else BEST_FIRST
-        sample_slate(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
+        warm_up_sampling(has_deviations=has_deviations)
 
     @contextmanager
     def _borrow_pipeline(self) -> Iterator[tuple[Pipeline, LookupBuilder]]:
         """Borrow a model and a lookup builder for exclusive use."""
-        tools = self._acquire_pipeline()
+        borrowed = self._acquire_pipeline()
         try:
-            yield tools
+            yield borrowed
         finally:
-            self._idle_pipelines.append(tools)
+            self._idle_pipelines.append(borrowed)
 
     def _acquire_pipeline(self) -> tuple[Pipeline, LookupBuilder]:
         try:
@@ -533,75 +511,6 @@ class Predictor:
             return Pipeline.from_model(self.make_model()), LookupBuilder(self.spec.tables)
 
 
-def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logits: bool) -> Slate:
-    """Choose a slate by logits, or else by predictions. Raises BadRequestError if the policy needs `own`."""
-    explore, request_id, share, items = wanted
-    if explore.policy.needs_deviations and not are_logits:
-        raise BadRequestError(
-            "this policy needs a model that predicts a single probability; explore with "
-            "epsilon_greedy, or remove explore from the request"
-        )
-    if explore.policy.needs_deviations and own is None:
-        raise BadRequestError(
-            "this model has no uncertainty estimates; set serve: {uncertainty: true} in its job "
-            "file, or explore with epsilon_greedy"
-        )
-    own = np.zeros(len(scores)) if own is None else own
-    if items is not None and len({*items.tolist()}) < len(items):
-        # Only an item's most promising candidate competes, so its propensity is also that of the item.
-        order = np.argsort(-scores - own * explore.policy.needs_deviations, kind="stable")
-        is_kept = items[order] & np.uint64(IDENTITY_MASK) == MISSING_IDENTITY
-        # A single place cannot repeat an item, so variants that score differently, such as prices, all compete.
-        variants = np.unique(scores, return_inverse=True)[1] * (explore.places == 1)
-        keys = np.column_stack([items.view(np.int64), variants])[order]
-        is_kept[np.unique(keys, axis=0, return_index=True)[1]] = True
-        kept = np.sort(order[is_kept])
-        wanted = wanted._replace(items=None)
-        slate = choose_slate(wanted, scores[kept], own[kept], are_logits=are_logits)
-        return replace(slate, candidates=kept[slate.candidates])
-    return sample_slate(
-        explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits
-    )
-
-
-def _pad_rows(rows: F32, width: int) -> F32:
-    return rows if rows.shape[1] == width else np.pad(rows, ((0, 0), (0, width - rows.shape[1])))
-
-
 def _log_odds(loss: Loss, logits: F32, probabilities: F32) -> F32:
     """Return the logits, which do not saturate, unless the loss corrects them at prediction time."""
     return logits if type(loss).predictions is Loss.predictions else log_odds(probabilities)
-
-
-@cache
-def _touch_blas_memory() -> None:
-    """Make OpenBLAS touch all of its packing buffers once, which also benefits processes forked later.
-
-    Its kernels prefetch beyond the packed data, and each prefetch of an untouched page is a wasted page-table
-    walk. That made scoring 100 candidates 3.5 times slower (Zen CPU, virtual machine).
-    """
-    square = np.ones((_BLAS_SIDE, _BLAS_SIDE), np.float32)
-    np.matmul(square, square)
-
-
-def non_finite_error(version: ModelVersion) -> NonFiniteOutputError:
-    return NonFiniteOutputError(
-        f"the model's output is NaN or infinite at {version}; roll back to an earlier model version"
-    )
-
-
-def _invalid_candidate_error(
-    extracted: Extracted, candidates: pa.RecordBatch, context: pa.RecordBatch
-) -> FeatureValueError:
-    """Return the error for the first rejected candidate."""
-    candidate = min(extracted.rejections)
-    found = extracted.rejections[candidate]
-    shared = found.column in context.schema.names
-    columns, row = (context, 0) if shared else (candidates, candidate)
-    value = columns.column(found.column)[row]
-    if found.feature == COMPUTED:
-        return FeatureValueError(
-            found.column, f"raised {format_scalar(value)}", None if shared else candidate
-        )
-    sent = f"; {format_scalar(value)} was sent" if value.is_valid else ""
-    return FeatureValueError(found.column, f"{found.problem}{sent}", None if shared else candidate)

@@ -85,16 +85,14 @@ class QueryRules:
             return True
         if ignore_unknown:
             return False
-        known = ", ".join(sorted(self.fields))
-        read = [
+
+        reason = f"is not an input of this model, which accepts {', '.join(sorted(self.fields))}"
+        sources = [
             column for column, input_field in self.fields.items() if name in input_field.features
         ]
-        instead = (
-            f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
-        )
-        raise FeatureValueError(
-            name, f"is not an input of this model, which accepts {known}{instead}", candidate
-        )
+        if sources:
+            reason += f"; it is computed from {' and '.join(sources)}, so send that instead"
+        raise FeatureValueError(name, reason, candidate)
 
     def history_items(self, name: str, values: Sequence[object]) -> list[str]:
         """Return the items that a context brings for a history, as strings. Raises FeatureValueError."""
@@ -119,32 +117,27 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
     Raises BadRequestError, or its subclass FeatureValueError for a single bad feature. The values themselves
     are validated later, by the features (Predictor.predict).
     """
-    packed = request.HasField("packed")
-    if packed and (request.candidates or request.context):
+    is_packed = request.HasField("packed")
+    if is_packed and (request.candidates or request.context):
         raise BadRequestError("send either context and candidates, or packed, not both")
+
     reader = _RequestReader(rules, ignore_unknown=request.ignore_unknown_features)
-    if packed:
+    if is_packed:
         context, candidates, size = reader.parse_packed(request.packed)
     else:
         context, candidates, size = reader.parse_row_wise(request.context, request.candidates)
-    twice = next((name for name in candidates if name in context), None)
-    if twice is not None:
+    duplicate = next((name for name in candidates if name in context), None)
+    if duplicate is not None:
         raise FeatureValueError(
-            twice,
+            duplicate,
             "this feature appears in both the context and the candidates; send it in only one of them",
         )
-    histories = {}
-    for name in rules.histories - rules.fields.keys() if rules.histories else ():
-        if name in candidates:
-            raise FeatureValueError(
-                name, "is a history; send it in the context, not with candidates"
-            )
-        if name in context:
-            items = as_lists(context.pop(name)).values.to_pylist()
-            histories[name] = rules.history_items(name, items)
+
+    histories = _pop_histories(rules, context, candidates) if rules.histories else {}
     for name in rules.fields:
         if name not in context and name not in candidates:
             context[name] = pa.nulls(1)
+
     candidates[_COUNT] = pa.nulls(size)
     time_us = event_time(request, now_us)
     return Query(
@@ -154,6 +147,22 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
         rules.max_ids,
         histories=histories,
     )
+
+
+def _pop_histories(
+    rules: QueryRules, context: dict[str, Column], candidates: Mapping[str, Column]
+) -> dict[str, list[str]]:
+    """Remove the histories from a context's columns, and return their items. Raises FeatureValueError."""
+    histories = {}
+    for name in rules.histories - rules.fields.keys():
+        if name in candidates:
+            raise FeatureValueError(
+                name, "is a history; send it in the context, not with candidates"
+            )
+        if name in context:
+            items = as_lists(context.pop(name)).values.to_pylist()
+            histories[name] = rules.history_items(name, items)
+    return histories
 
 
 def ensure_fields(query: Query, fields: Iterable[str]) -> Query:
@@ -230,12 +239,13 @@ class _RequestReader:
         check_column_count(len(packed.context) + len(packed.candidates))
         sizes = {column.name: _example_count(column) for column in packed.candidates}
         size = validate_candidate_count(next(iter(sizes.values()), 0), self._max_candidates)
-        for name, found in sizes.items():
-            if found != size:
+
+        for name, count in sizes.items():
+            if count != size:
                 first = next(iter(sizes))
                 raise FeatureValueError(
                     name,
-                    f"has {found} candidates, while {first!r} has {size}; each candidate column needs "
+                    f"has {count} candidates, while {first!r} has {size}; each candidate column needs "
                     "one entry per candidate",
                 )
         for column in packed.context:
@@ -250,19 +260,19 @@ class _RequestReader:
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False
     ) -> dict[str, Column]:
         """Convert one name-to-value map per example into columns."""
-        found: dict[str, _FeatureValues] = {}
+        values_by_name: dict[str, _FeatureValues] = {}
         for i, example in enumerate(examples):
             for name, value in example.items():
-                gathered = found.get(name)
+                gathered = values_by_name.get(name)
                 if gathered is None:
                     if not self._accepts_column(name, None if shared else i):
                         continue
-                    gathered = found[name] = _FeatureValues(size)
-                arm = value.WhichOneof("kind")
-                if arm is None:
+                    gathered = values_by_name[name] = _FeatureValues(size)
+                oneof_case = value.WhichOneof("kind")
+                if oneof_case is None:
                     raise no_value_error(name, None if shared else i)
-                gathered.put(i, arm, getattr(value, arm))
-        return {name: gathered.column() for name, gathered in found.items()}
+                gathered.put(i, oneof_case, getattr(value, oneof_case))
+        return {name: gathered.column() for name, gathered in values_by_name.items()}
 
     def _packed_columns(self, columns: Iterable[pb.Column]) -> dict[str, Column]:
         out: dict[str, Column] = {}
@@ -284,9 +294,9 @@ class _FeatureValues:
         self._oneof_cases: set[str] = set()
         self._values: list[Any] = [None] * size
 
-    def put(self, example: int, arm: str, value: Any) -> None:
-        """Store one example's value. `arm` is the oneof field of Value that holds it."""
-        self._oneof_cases.add(arm)
+    def put(self, example: int, oneof_case: str, value: Any) -> None:
+        """Store one example's value. `oneof_case` is the field of Value that holds it."""
+        self._oneof_cases.add(oneof_case)
         self._values[example] = value
 
     def column(self) -> Column:
@@ -295,10 +305,11 @@ class _FeatureValues:
             if len(self._oneof_cases) == 1:
                 return build_column(next(iter(self._oneof_cases)), self._values)
             return build_column("string", [as_string(value) for value in self._values])
-        several = [_as_sequence(value) for value in self._values]
-        lengths = np.fromiter(map(len, several), dtype=np.int64, count=len(several))
-        flat = [value for values in several for value in values]
-        kinds = {PLURALS.get(arm, arm) for arm in self._oneof_cases}
+
+        lists = [_as_sequence(value) for value in self._values]
+        lengths = np.fromiter(map(len, lists), dtype=np.int64, count=len(lists))
+        flat = [value for values in lists for value in values]
+        kinds = {PLURALS.get(oneof_case, oneof_case) for oneof_case in self._oneof_cases}
         if len(kinds) == 1:
             (kind,) = kinds
             values = build_column(kind, flat)
@@ -308,6 +319,7 @@ class _FeatureValues:
 
 
 def _as_sequence(value: Any) -> Sequence[Any]:
+    """Return one example's values, given None, a scalar, or a message with repeated values."""
     if value is None:
         return ()
     several: Sequence[Any] | None = getattr(value, "values", None)
@@ -316,10 +328,10 @@ def _as_sequence(value: Any) -> Sequence[Any]:
 
 def _packed_values(column: pb.Column) -> tuple[str, Sequence[Any]]:
     """Return the type and the values of a packed column."""
-    arm = column.WhichOneof("values")
-    if arm is None:
+    oneof_case = column.WhichOneof("values")
+    if oneof_case is None:
         raise FeatureValueError(column.name, "the column has no values; omit the column instead")
-    return PLURALS[arm], getattr(column, arm).values
+    return PLURALS[oneof_case], getattr(column, oneof_case).values
 
 
 def _example_count(column: pb.Column) -> int:
@@ -327,15 +339,16 @@ def _example_count(column: pb.Column) -> int:
 
 
 def _unpack_column(column: pb.Column) -> Column:
-    sent, values = _packed_values(column)
+    value_type, values = _packed_values(column)
     flat: Any = values
-    if sent == "int":
+    if value_type == "int":
         flat = np.fromiter(values, dtype=np.int64, count=len(values))
-    elif sent == "number":
+    elif value_type == "number":
         flat = np.fromiter(values, dtype=np.float64, count=len(values))
     else:
         flat = list(values)
+
     if not column.lengths:
-        return build_column(sent, flat)
+        return build_column(value_type, flat)
     lengths = np.fromiter(column.lengths, dtype=np.int64, count=len(column.lengths))
-    return list_column(column.name, build_column(sent, flat), lengths)
+    return list_column(column.name, build_column(value_type, flat), lengths)

@@ -31,17 +31,19 @@ class IvfIndex:
         """Fit the index's clusters to the item embeddings, but add no items. Raises MissingExtraError."""
         self._faiss = faiss = import_extra("faiss", "search", "approximate search")
         faiss.omp_set_num_threads(1)
+
         self.began_with = len(items.fids)
         width = items.tiles.shape[1]
-        groups = max(1, min(math.isqrt(self.began_with) // 2, self.began_with // _SAMPLE))
-        places = np.random.default_rng(0).choice(np.flatnonzero(items.is_there), groups * _SAMPLE)
+        clusters = max(1, min(math.isqrt(self.began_with) // 2, self.began_with // _SAMPLE))
+        places = np.random.default_rng(0).choice(np.flatnonzero(items.is_there), clusters * _SAMPLE)
         sample = np.nan_to_num(items.factors(places))
         # Center the items. Their common part does not affect order but would put them all in one cluster.
         self._center = sample.mean(axis=0)
-        self._index = faiss.index_factory(width, f"IVF{groups},Flat", faiss.METRIC_INNER_PRODUCT)
+
+        self._index = faiss.index_factory(width, f"IVF{clusters},Flat", faiss.METRIC_INNER_PRODUCT)
         self._index.train(sample - self._center)
         self._index.make_direct_map()
-        self._index.nprobe = max(round(groups * _PROBED), _LEAST_PROBED)
+        self._index.nprobe = max(round(clusters * _PROBED), _LEAST_PROBED)
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
@@ -72,5 +74,5 @@ class IvfIndex:
         return places[places >= 0]
 
     def _centered_factors(self, items: CatalogItems, places: I64) -> F32:
-        found: F32 = np.nan_to_num(items.factors(places)) - self._center
-        return found
+        centered: F32 = np.nan_to_num(items.factors(places)) - self._center
+        return centered

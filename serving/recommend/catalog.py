@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class CatalogItems(NamedTuple):
-    """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused indexes."""
+    """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused indexes.
+
+    tiles: float32[tiles, 1 + dim, TILE], the bias and embedding of TILE items at a time.
+    """
 
     fids: U64
     is_there: Bool
@@ -47,18 +50,24 @@ class CatalogItems(NamedTuple):
 
     def first_tiles(self, tiles: int) -> CatalogItems:
         """Return a view of the first `tiles` * TILE catalog entries."""
-        own = slice(tiles * TILE)
-        attributes = {name: values[own] for name, values in self.attributes.items()}
-        return CatalogItems(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
+        entries = slice(tiles * TILE)
+        attributes = {name: values[entries] for name, values in self.attributes.items()}
+        return CatalogItems(
+            self.fids[entries], self.is_there[entries], self.tiles[:tiles], attributes
+        )
 
     def with_capacity(self, tiles: int) -> CatalogItems:
         """Return a copy with capacity for `tiles` * TILE items. Spare capacity uses no memory until written."""
         shapes = {name: values.shape[1:] for name, values in self.attributes.items()}
-        found = _empty_items(tiles, self.tiles.shape[1], shapes)
-        old, new = ((*items[:3], *items.attributes.values()) for items in (self, found))
-        for before, after in zip(old, new, strict=True):
-            after[: len(before)] = before
-        return found
+        grown = _empty_items(tiles, self.tiles.shape[1], shapes)
+
+        size = len(self.fids)
+        grown.fids[:size] = self.fids
+        grown.is_there[:size] = self.is_there
+        grown.tiles[: len(self.tiles)] = self.tiles
+        for name, values in self.attributes.items():
+            grown.attributes[name][:size] = values
+        return grown
 
 
 def _empty_items(tiles: int, width: int, attributes: Mapping[str, tuple[int, ...]]) -> CatalogItems:
@@ -94,23 +103,28 @@ class ItemCatalog:
 
     def indices_of(self, fids: U64) -> I64:
         """Return the catalog index of each given item, or -1 for an unknown item."""
-        return self._positions.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
+        # The row of an item holds the bits of its index + 1, so a missing row, which reads as 0, gives -1.
+        rows, _ = self._positions.read(fids)
+        return rows.reshape(-1).view(np.uint32).astype(np.int64) - 1
 
-    def put(self, fids: U64, found: ItemFactors) -> I64:
+    def put(self, fids: U64, described: ItemFactors) -> I64:
         """Insert or update distinct items, and return their catalog indexes."""
         places = self.indices_of(fids)
-        new = places < 0
-        if count := int(new.sum()):
-            places[new] = self._allocate_indexes(count)
-            bits = (places[new] + 1).astype(np.uint32)
-            self._positions.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
+        is_new = places < 0
+        if count := int(is_new.sum()):
+            places[is_new] = self._allocate_indexes(count)
+            bits = (places[is_new] + 1).astype(np.uint32)
+            self._positions.upsert(
+                fids[is_new], bits.view(np.float32)[:, None], np.zeros_like(bits)
+            )
+
         attributes = {
             name: self._fit_attribute_width(name, values)
-            for name, values in found.attributes.items()
+            for name, values in described.attributes.items()
         }
         items = self.items
         items.fids[places] = fids
-        items.tiles[places // TILE, :, places % TILE] = found.factors
+        items.tiles[places // TILE, :, places % TILE] = described.factors
         for name, values in attributes.items():
             items.attributes[name][places] = values
         items.is_there[places] = True
@@ -145,12 +159,13 @@ class ItemCatalog:
 
     def _allocate_indexes(self, count: int) -> I64:
         """Allocate `count` catalog indexes, reusing freed ones first."""
-        again = self._free[-count:]
+        reused = self._free[-count:]
         del self._free[-count:]
         begin = self._used
-        self._used = self._used + count - len(again)
+        self._used = self._used + count - len(reused)
+
         tiles = -(-self._used // TILE)
         if tiles > len(self._storage.tiles):
             self._storage = self.items.with_capacity(2 * tiles)
         self.items = self._storage.first_tiles(tiles)
-        return np.append(np.array(again, np.int64), np.arange(begin, self._used))
+        return np.append(np.array(reused, np.int64), np.arange(begin, self._used))

@@ -25,11 +25,14 @@ from trilith.serving.recommend.keeper import read_rows
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.spec import Extracted
     from trilith.serving.predict.context import Context
     from trilith.serving.predict.predictor import Predictor
 
 # Matches the strings that a multi-valued feature may parse as a list, or strip.
 _NEEDS_PARSING = re.compile(r"[\[{(]|^\s|\s$")
+# Matches the plain decimal numbers, which NumPy can parse.
 _DECIMAL = re.compile(r"-?[0-9]{1,15}(\.[0-9]{1,15})?")
 
 
@@ -42,33 +45,24 @@ class ContextReader:
         [item] = (feature for feature in spec.fid_features if feature.name == spec.recommended)
         self._item = item.name
         self._column = item.columns[0]
+
         of_item = [f for f in spec.features if item.name in (f.name, f.attribute_of)]
         self._item_columns = [column for feature in of_item for column in feature.columns]
         self._crosses = [f for f in spec.features if isinstance(f, Cross) and item.name in f.of]
         self._has_stored_context = any(
             feature not in of_item for enricher in spec.enrichers for feature in enricher.features
         )
-        # Whether more than the item's feature ID is computed from its original ID.
-        self._needs_names = (
-            item.name in spec.held
-            or any(self._column in f.columns for f in spec.features if f is not item)
-            or any(self._column in (column.name, *column.of) for column in spec.computed)
-        )
-        shared = set() if self._needs_names else {f.name for f in spec.fid_features} - {item.name}
-        for feature in spec.in_dependency_order:
-            if not shared.issuperset((feature.attribute_of or feature.name, *feature.member_names)):
-                shared.discard(feature.name)
+
+        self._needs_names = _needs_original_id(spec, item)
         # The ID features that are the same for all items of a request.
-        self.shared_features = frozenset(shared)
+        self.shared_features = (
+            frozenset[str]() if self._needs_names else _shared_features(spec, item)
+        )
+
         varying = {feature.name for feature in spec.input_features} - spec.held.keys()
         self._features = [f for f in (*spec.in_dependency_order, *spec.dense) if f.name in varying]
         self._counted = frozenset(spec.counted_feature_names)
-        has_plain_lists = not any(f.is_sequence or f.weighted for f in spec.layout.fields)
-        # The features of an empty context, or None if all contexts take the general path.
-        self._defaults = None
-        if has_plain_lists and not spec.computed and spec.missing.is_usual:
-            nothing = pa.RecordBatch.from_pydict(dict.fromkeys(spec.columns, pa.nulls(1)))
-            self._defaults = spec.extract(nothing, np.zeros(1, np.int64), requested=True)
+        self._defaults = _extract_empty_context(spec)
 
     def check(self, context: Context) -> None:
         """Raise FeatureValueError if the context describes an item. Its impressions would store that as a fact."""
@@ -87,24 +81,32 @@ class ContextReader:
         deleted = self._predictor.deleted
         return deleted.replace_in_batch(batch, self._spec) if deleted else batch
 
-    def enrich(self, context: Context, given: Batch) -> Batch:
+    def enrich(self, context: Context, extracted: Batch) -> Batch:
         """Add the stored features to the result of extract(). Those of the item are unspecified."""
-        return self._add_stored_features(context, given) if self._has_stored_context else given
+        return (
+            self._add_stored_features(context, extracted) if self._has_stored_context else extracted
+        )
 
-    def item_batch(self, context: Context, given: Batch, fids: U64) -> Batch:
-        """Return an example for each item, or else for the context. `given` is from extract(). Raises like it."""
+    def item_batch(self, context: Context, extracted: Batch, fids: U64) -> Batch:
+        """Return an example for each item, or for the context alone if `fids` is empty. Raises BadRequestError.
+
+        extracted: The result of extract() for the context.
+        """
         size = len(fids)
         predictor = self._predictor
         if not size:
-            return self._add_stored_features(context, given)
-        if self._needs_names or _exceeds_id_limit(context, given, size):
+            return self._add_stored_features(context, extracted)
+        if self._needs_names or _exceeds_id_limit(context, extracted, size):
             names, _ = decode_names(fids, partial(read_rows, predictor.weights))
             return predictor.build_batch(context.with_items(self._column, names).to_query())
-        columns = {name: column.repeat(size) for name, column in given.columns.items()}
+
+        columns = {name: column.repeat(size) for name, column in extracted.columns.items()}
         columns[self._item] = FidColumn(fids)
         for cross in self._crosses:
             columns[cross.name] = cross.cross_fids(columns)
-        batch = Batch(size, columns, given.dense.repeat(size, 0), given.event_ts_us.repeat(size))
+        batch = Batch(
+            size, columns, extracted.dense.repeat(size, 0), extracted.event_ts_us.repeat(size)
+        )
         return self._add_stored_features(context, batch)
 
     def _add_stored_features(self, context: Context, batch: Batch) -> Batch:
@@ -112,10 +114,12 @@ class ContextReader:
         return add_query_histories(self._spec, batch, context, self._predictor.pull)
 
     def _extract_usual_values(self, context: Context) -> Batch | None:
+        """Extract a context without building Arrow columns, or return None if it needs the general path."""
         defaults = self._defaults
         values = context.values
         if defaults is None or not self._counted.isdisjoint(values):
             return None
+
         rows = _ContextRows(context)
         columns = dict(defaults.columns)
         dense = defaults.dense.copy()
@@ -123,32 +127,73 @@ class ContextReader:
         for feature in self._features:
             value = values.get(feature.columns[0]) if feature.columns else None
             if value is None and feature.columns and not feature.is_required:
-                continue
-            if isinstance(feature, FidFeature) and feature.reads == "id":
-                if (identity := value_identity(value, rows.missing)) is None:
+                continue  # the default applies
+
+            if isinstance(feature, FidFeature):
+                column = _extract_ids(feature, value, rows, columns)
+                if column is None:
                     return None
-                fid = feature.slot << IDENTITY_BITS | identity
-                columns[feature.name] = FidColumn(np.array([fid], np.uint64))
-            elif isinstance(feature, MultiValued) and (listed := _read_list(feature, value, rows)):
-                columns[feature.name] = listed
-            elif not _is_plain_number(value) or (feature.has_many and feature.columns):
-                return None
-            elif isinstance(feature, FidFeature) and (
-                feature.reads == "number" or not feature.columns
-            ):
-                columns[feature.name] = feature.extract(rows, columns)
-            elif isinstance(feature, Numeric) and not (
-                feature.date_format or feature.number_format
-            ):
+                columns[feature.name] = column
+            elif isinstance(feature, Numeric) and _is_plain_number(value):
+                if feature.has_many or feature.date_format or feature.number_format:
+                    return None
                 dense[:, self._spec.layout.dense_slices[feature.name]] = feature.extract(rows)
             else:
                 return None
         return None if rows.rejections else Batch(1, columns, dense, rows.event_ts_us)
 
 
-def _exceeds_id_limit(context: Context, given: Batch, size: int) -> bool:
+def _needs_original_id(spec: FeatureSpec, item: FidFeature) -> bool:
+    """Return whether more than the item's feature ID is computed from its original ID."""
+    column = item.columns[0]
+    has_other_reader = any(
+        column in feature.columns for feature in spec.features if feature is not item
+    )
+    is_in_computation = any(column in (computed.name, *computed.of) for computed in spec.computed)
+    return item.name in spec.held or has_other_reader or is_in_computation
+
+
+def _shared_features(spec: FeatureSpec, item: FidFeature) -> frozenset[str]:
+    """Return the ID features that do not depend on the item, directly or through other features."""
+    shared = {feature.name for feature in spec.fid_features} - {item.name}
+    for feature in spec.in_dependency_order:
+        sources = (feature.attribute_of or feature.name, *feature.member_names)
+        if not shared.issuperset(sources):
+            shared.discard(feature.name)
+    return frozenset(shared)
+
+
+def _extract_empty_context(spec: FeatureSpec) -> Extracted | None:
+    """Return the features of an empty context, or None if all contexts take the general path."""
+    has_special_lists = any(field.is_sequence or field.weighted for field in spec.layout.fields)
+    if has_special_lists or spec.computed or not spec.missing.is_usual:
+        return None
+    nulls = pa.RecordBatch.from_pydict(dict.fromkeys(spec.columns, pa.nulls(1)))
+    return spec.extract(nulls, np.zeros(1, np.int64), requested=True)
+
+
+def _extract_ids(
+    feature: FidFeature, value: object, rows: InputRows, columns: dict[str, FidColumn]
+) -> FidColumn | None:
+    """Return one feature's IDs for a context's value, or None if the value needs the general path."""
+    if feature.reads == "id":
+        identity = value_identity(value, rows.missing)
+        if identity is None:
+            return None
+        return FidColumn(np.array([feature.slot << IDENTITY_BITS | identity], np.uint64))
+    if isinstance(feature, MultiValued):
+        return _read_list(feature, value, rows)
+
+    # A feature without columns is derived from other features or from the time.
+    reads_one_number = feature.reads == "number" and not feature.has_many
+    if not feature.columns or (reads_one_number and _is_plain_number(value)):
+        return feature.extract(rows, columns)
+    return None
+
+
+def _exceeds_id_limit(context: Context, extracted: Batch, size: int) -> bool:
     limit = context.rules.max_ids
-    return limit is not None and size * sum(len(c.fids) for c in given.columns.values()) > limit
+    return limit is not None and size * sum(len(c.fids) for c in extracted.columns.values()) > limit
 
 
 def _is_plain_number(value: object) -> bool:
@@ -160,12 +205,11 @@ def _is_plain_number(value: object) -> bool:
 
 def _read_list(feature: MultiValued, value: object, rows: InputRows) -> FidColumn | None:
     """Return the feature IDs of one example's values, or None if they must be split or limited first."""
-    texts = [as_string(member) or "" for member in (value if isinstance(value, list) else [value])]
-    if (
-        any(map(_NEEDS_PARSING.search, texts))
-        or (feature.separator and feature.separator in "".join(texts))
-        or (feature.attribute_of and len(texts) > feature.max_values)
-    ):
+    members = value if isinstance(value, list) else [value]
+    texts = [as_string(member) or "" for member in members]
+    has_separator = feature.separator and feature.separator in "".join(texts)
+    is_too_long = feature.attribute_of and len(texts) > feature.max_values
+    if has_separator or is_too_long or any(map(_NEEDS_PARSING.search, texts)):
         return None
     identities = text_identities(texts, rows.missing).view(np.uint64)
     fids = identities[identities != MISSING_IDENTITY] | np.uint64(feature.slot << IDENTITY_BITS)

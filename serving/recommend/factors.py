@@ -51,8 +51,8 @@ class ItemFactors(NamedTuple):
 
 def filterable_features(spec: FeatureSpec) -> dict[str, Feature]:
     """Return the features by which items can be filtered."""
-    own = (feature for feature in spec.features if feature.attribute_of == spec.recommended)
-    return {feature.name: feature for feature in own if not feature.is_vector}
+    attributes = (feature for feature in spec.features if feature.attribute_of == spec.recommended)
+    return {feature.name: feature for feature in attributes if not feature.is_vector}
 
 
 def rounding_error_key(feature: str) -> str:
@@ -74,7 +74,7 @@ def extract_item_attributes(predictor: Predictor, batch: Batch) -> dict[str, F64
     A multi-valued attribute is float64[n, any], padded with NO_VALUE. An empty list holds the missing ID.
     """
     spec = predictor.spec
-    found = {
+    attributes = {
         name: _id_attribute_values(batch.columns[name])
         for name, feature in filterable_features(spec).items()
         if isinstance(feature, FidFeature)
@@ -83,11 +83,11 @@ def extract_item_attributes(predictor: Predictor, batch: Batch) -> dict[str, F64
         if isinstance(enricher, Attributes):
             for feature in enricher.filtered:
                 numbers = enricher.stored_exact_values(feature, batch, predictor.pull)
-                found |= {
+                attributes |= {
                     feature.name: numbers.real,
                     rounding_error_key(feature.name): numbers.imag,
                 }
-    return found
+    return attributes
 
 
 def _id_attribute_values(column: FidColumn) -> F64:
@@ -95,20 +95,22 @@ def _id_attribute_values(column: FidColumn) -> F64:
     if column.offsets is None:
         return values
     lengths = column.lengths
-    found = np.full((len(lengths), lengths.max(initial=1)), NO_VALUE)
-    found[:, 0] = MISSING_IDENTITY
-    found[np.arange(found.shape[1]) < lengths[:, None]] = values
-    return found
+    padded = np.full((len(lengths), lengths.max(initial=1)), NO_VALUE)
+    padded[:, 0] = MISSING_IDENTITY
+    padded[np.arange(padded.shape[1]) < lengths[:, None]] = values
+    return padded
 
 
 def unknown_columns(spec: FeatureSpec, n: int) -> dict[str, FidColumn]:
     """Return the ID features of n examples without any values."""
-    return {
-        field.name: FidColumn.empty(n, weighted=field.weighted)
-        if field.pooling
-        else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
-        for field in spec.layout.fields
-    }
+    columns = {}
+    for field in spec.layout.fields:
+        if field.pooling:
+            columns[field.name] = FidColumn.empty(n, weighted=field.weighted)
+        else:
+            missing = missing_fid(slot_prefix(field.name, field.slot))
+            columns[field.name] = FidColumn(np.full(n, missing))
+    return columns
 
 
 def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
@@ -123,12 +125,41 @@ def build_item_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
 
 
 class DescribesItems(Protocol):
-    """Computes what the catalog holds for items. `dim` is the size of their embeddings."""
+    """Computes the catalog's entries for items. `dim` is the size of their embeddings."""
 
     dim: int
     item: FidField
 
     def item_factors(self, fids: U64) -> ItemFactors: ...
+
+
+def _item_feature_names(spec: FeatureSpec, item: str) -> set[str]:
+    """Return the features that count toward an item's bias. All others belong to the context."""
+    names = {item, *(f.name for f in spec.features if f.attribute_of == item)}
+    names |= {f.name for f in spec.features if isinstance(f, Cross) and names.issuperset(f.of)}
+
+    # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
+    if spec.statistics is not None:
+        names |= {feature.name for feature in spec.statistics.inputs if not feature.context}
+    if spec.pair_counts:
+        names.update(spec.pair_counts.names)
+    return names
+
+
+class _Probes(NamedTuple):
+    """The fixed parts of the Candidates by which user_vector() probes a model.
+
+    order, places: See Candidates.
+    row_fields: The field of each row.
+    rows: An embedding for each field, then zeros for each field, then the steps.
+    has_context_number: bool[probes, dense_width], whether a numeric input is taken from the context.
+    """
+
+    order: I64
+    places: I64
+    row_fields: I64
+    rows: F32
+    has_context_number: Bool
 
 
 class Factoriser:
@@ -145,29 +176,28 @@ class Factoriser:
         self._predictor = predictor
         self._layout = spec.layout
         self._lookups = LookupBuilder(spec.tables)
+
+        # A row has this many linear weights before its embedding.
         self._lead = model.leading_zeros
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
         self.dim = model.width_of(self.item.table) - self._lead
-        own = {self.item.name, *(f.name for f in spec.features if f.attribute_of == self.item.name)}
-        own |= {f.name for f in spec.features if isinstance(f, Cross) and own.issuperset(f.of)}
-        counted = () if spec.statistics is None else spec.statistics.inputs
-        # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
-        own |= {feature.name for feature in counted if not feature.context}
-        own.update(spec.pair_counts.names if spec.pair_counts else ())
-        self._own = own
-        self._own_inputs = np.array(
-            [f.name in own for f in spec.dense for _ in f.input_names], np.bool_
+        self._item_features = _item_feature_names(spec, self.item.name)
+        self._is_item_input = np.array(
+            [f.name in self._item_features for f in spec.dense for _ in f.input_names], np.bool_
         )
         self._unknown_inputs = spec.neutral_inputs
         self.shares = SamplingShares.from_spec(spec)
         self._scores_candidates = predictor.order_fields(()) is not None
+
+        # A user vector takes 4 * dim probes: a step up and down each axis, with the context and then without it.
         steps = np.eye(self.dim, self._lead + self.dim, self._lead, np.float32) * _STEP
         self._steps = np.concatenate([steps, -steps])
+        # For each probe, the index of the first probe of its half.
         self._baselines = np.repeat([0, 2 * self.dim], 2 * self.dim)
 
     def item_factors(self, fids: U64) -> ItemFactors:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
-        dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown_inputs)
+        dense = np.where(self._is_item_input, np.float32(np.nan), self._unknown_inputs)
         batch = build_item_batch(self._predictor, fids, dense)
         factors = self._factors(batch)
         if self.shares is not None:
@@ -177,25 +207,29 @@ class Factoriser:
     def _factors(self, batch: Batch) -> F32:
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(batch.size + 1) < batch.size
-        more = select_rows(batch, np.arange(len(is_item)) * is_item)
-        inputs = self._masked_inputs(more, item=is_item, context=np.zeros_like(is_item))
-        logits = self._scores(self._model.forward(inputs), np.full(more.size, -1))
+        extended = select_rows(batch, np.arange(len(is_item)) * is_item)
+        inputs = self._masked_inputs(extended, item=is_item, context=np.zeros_like(is_item))
+        logits = self._scores(self._model.forward(inputs), np.full(extended.size, -1))
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
+
+        # Sum the embeddings of the item and its attributes, with lists pooled as in the model.
         for field in self._layout.fields:
             # An attribute of another size is not in the item's vector space, so it counts only in the bias.
             has_item_size = inputs.rows[field.table].shape[1] == self._lead + self.dim
-            if self.dim and has_item_size and field.name in self._own:
+            if self.dim and has_item_size and field.name in self._item_features:
                 places = inputs.lookups[field.table].inverse[field.name]
                 rows = inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
                 if field.pooling is None:
                     factors[:, 1:] += rows
                     continue
-                lengths = more.columns[field.name].lengths
-                owners = np.repeat(np.arange(more.size), lengths)
+                lengths = extended.columns[field.name].lengths
+                owners = np.repeat(np.arange(extended.size), lengths)
                 divisors = field.pooling_divisors(lengths)[owners, None]
                 np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
-        for name in self._own.intersection(self._layout.vectors):
+
+        # Add the projections of its vector attributes.
+        for name in self._item_features.intersection(self._layout.vectors):
             projection = inputs.dense.get(projection_variable_name(name))
             if projection is not None and projection.shape[1] == self.dim:
                 factors[:, 1:] += (
@@ -219,16 +253,18 @@ class Factoriser:
         # Take central differences along each axis, with and without the context.
         probe = self._probe_candidates if self._scores_candidates else self._probe_batch
         scores = self._scores(probe(context), self._baselines).reshape(4, self.dim)
-        rises = scores[::2] - scores[1::2]
-        return np.asarray((rises[0] - rises[1]) / (2 * _STEP), np.float32)
+        with_context, without_context = scores[::2] - scores[1::2]
+        return np.asarray((with_context - without_context) / (2 * _STEP), np.float32)
 
     def _probe_batch(self, context: Batch) -> F32:
         """Return the logits with each step as the item's embedding: first in the context, and then without it."""
         indexes = np.arange(4 * self.dim)
         table = self.item.table
-        inputs = self._masked_inputs(
-            select_rows(context, indexes * 0), item=indexes < 0, context=self._baselines == 0
-        )
+        copies = select_rows(context, np.zeros_like(indexes))
+        has_item = np.zeros(len(indexes), np.bool_)
+        inputs = self._masked_inputs(copies, item=has_item, context=self._baselines == 0)
+
+        # Append the steps to the table's rows, and point each probe's item to its step.
         rows = inputs.rows[table]
         lookup = inputs.lookups[table]
         inverse = {**lookup.inverse, self.item.name: len(rows) + indexes - self._baselines}
@@ -241,47 +277,62 @@ class Factoriser:
 
     def _probe_candidates(self, context: Batch) -> F32:
         """Return the same as _probe_batch(), for a model that scores Candidates."""
-        order, places, owners, rows, is_given = self._probes
+        order, places, row_fields, rows, has_context_number = self._probes
         fids = np.concatenate([context.columns[name].fids for name in self._layout.field_names])
         weights = self._predictor.weights.read({self.item.table: fids})
         rows[: len(fids)] = weights.rows[self.item.table]
-        numbers = np.where(is_given, context.dense, self._unknown_inputs)
-        given = places, fids[owners], rows, numbers, weights.dense
-        return self._model.forward_candidates(
-            Candidates(self._layout, len(numbers), order, 0, *given)
+
+        numbers = np.where(has_context_number, context.dense, self._unknown_inputs)
+        candidates = Candidates(
+            self._layout,
+            len(numbers),
+            order,
+            0,
+            places,
+            fids[row_fields],
+            rows,
+            numbers,
+            weights.dense,
         )
+        return self._model.forward_candidates(candidates)
 
     @cached_property
-    def _probes(self) -> tuple[I64, I64, I64, F32, Bool]:
-        """The `order` and `places` of the probes, each row's field, the rows, and a mask of the given numbers.
-
-        The rows are an embedding for each field, zeros for each field, and the steps.
-        """
+    def _probes(self) -> _Probes:
         names = self._layout.field_names
         has_context = self._baselines == 0
         order = np.arange(len(names))
         item = names.index(self.item.name)
-        is_masked = np.array([name in self._own for name in names])[:, None] | ~has_context
+
+        # Both are [fields, probes]. A masked field reads its zeros, and the item reads the probe's step.
+        is_masked = (
+            np.array([name in self._item_features for name in names])[:, None] | ~has_context
+        )
         places = order[:, None] + len(names) * is_masked
         places[item] = 2 * len(names) + np.arange(len(has_context)) - self._baselines
-        owners = np.concatenate([order, order, np.full(len(self._steps), item)])
+
+        row_fields = np.concatenate([order, order, np.full(len(self._steps), item)])
         rows = np.pad(self._steps, ((2 * len(names), 0), (0, 0)))
-        return order, places.ravel(), owners, rows, has_context[:, None] & ~self._own_inputs
+        has_context_number = has_context[:, None] & ~self._is_item_input
+        return _Probes(order, places.ravel(), row_fields, rows, has_context_number)
 
     def _masked_inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
         """Return model inputs with the item or context masked out where `item` or `context` is False."""
-        present = np.where(self._own_inputs, item[:, None], context[:, None])
+        present = np.where(self._is_item_input, item[:, None], context[:, None])
         batch = replace(batch, dense=np.where(present, batch.dense, self._unknown_inputs))
         inputs, _ = self._predictor.inputs(batch, self._lookups)
+
+        # A masked ID points to a row of zeros, which is appended to its table.
         lookups = {}
         rows = {}
         for table, lookup in inputs.lookups.items():
             inverse: dict[str, I64] = {}
             for name, places in lookup.inverse.items():
-                own = item if name in self._own else context
+                is_present = item if name in self._item_features else context
                 column = batch.columns[name]
-                own = own if column.offsets is None else np.repeat(own, column.lengths)
-                inverse[name] = np.where(own, places, len(lookup.fids))
+                is_present = (
+                    is_present if column.offsets is None else np.repeat(is_present, column.lengths)
+                )
+                inverse[name] = np.where(is_present, places, len(lookup.fids))
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
             zeros = np.zeros((1, inputs.rows[table].shape[1]), np.float32)
             rows[table] = np.concatenate([inputs.rows[table], zeros])

@@ -36,7 +36,7 @@ class FeedValue:
         self._pull = predictor.pull
         self._formula = predictor.spec.value
         self._names = [model.affinities.state.click_name, *(label.name for label in model.labels)]
-        # The valuable items, after the model version that they were read from.
+        # A model version, and the valuable items that were read from it.
         self._listed: tuple[object, I64] = None, np.empty(0, np.int64)
 
     def candidates(self, requests: Requests, k: int) -> I64:
@@ -47,6 +47,7 @@ class FeedValue:
         if version is not requests.version:
             items = self._model.valuable_items(self._formula.weights, self._pull)
             self._listed = requests.version, items
+
         views = requests.feed.views
         unseen = np.empty_like(items)
         write_first_unseen(as_uint32(views), views.shape[1], items, unseen)
@@ -76,26 +77,37 @@ class FeedValue:
     def scores(self, predictions: F32, logits: F32, deviations: F64) -> tuple[F32, F64]:
         """Return the scores and deviations by which a policy chooses, given those of the click.
 
-        A score is about the logarithm of the value, in units of the value of an average click.
+        A score is about the logarithm of the value, in units of the value of an average click. It uses
+        arcsinh(x), which is about log(2x) for a large x, but is also defined for zero and for costs.
         """
-        if self._formula is None or not (values := self._formula.expected(predictions)).any():
+        if self._formula is None:
+            return logits, deviations
+        values = self._formula.expected(predictions)
+        if not values.any():
             return logits, deviations
         if values.mean() <= 0:
             # If only the costs are known yet, the best items would be those that nobody clicks.
             is_gain = np.array(self._formula.weights[1:]) > 0
             if (self._model.occurrences(self._pull)[is_gain] < _KNOWN).any():
                 return logits, deviations
+
         clicks = predictions[:, 0]
         scaled = values / np.abs(values).mean() / _LINEAR_SHARE
-        raised = LOGISTIC.predictions(logits + deviations.astype(np.float32)) / clicks
         scores = np.arcsinh(scaled)
-        spread = np.abs(np.arcsinh(scaled * raised) - scores).astype(np.float64)
-        return scores + np.log(clicks.mean() * _LINEAR_SHARE / 2), spread
+
+        # A score's deviation is its change when the click's logit rises by one deviation.
+        click_ratios = LOGISTIC.predictions(logits + deviations.astype(np.float32)) / clicks
+        score_deviations = np.abs(np.arcsinh(scaled * click_ratios) - scores).astype(np.float64)
+
+        # The offset turns log(2 * scaled) into log(value * mean click / mean |value|).
+        offset = np.log(clicks.mean() * _LINEAR_SHARE / 2)
+        return scores + offset, score_deviations
 
     def describe(self, predictions: F32, clicks: F32) -> tuple[dict[str, F32], F32 | None]:
         """Return the heads and values of a slate, given the probabilities of clicks at its positions."""
         heads = [clicks]
         for label, column in zip(self._model.labels, predictions.T[1:], strict=True):
+            # The position changes an unconditional label by the same factor as the click.
             head = column.copy() if label.conditions else column * clicks / predictions[:, 0]
             heads.append(head if label.spec.loss.of_numbers else head.clip(max=1))
         values = None if self._formula is None else self._formula.expected(np.column_stack(heads))

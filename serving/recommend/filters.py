@@ -32,8 +32,11 @@ if TYPE_CHECKING:
 
 # Each filter scans all items.
 _MOST_FILTERS = 32
+# From this many values on, a filter uses a binary search instead of comparing each item with all values.
+_LEAST_SEARCHED = 10
 # The attribute that marks the catalog items which the list of withdrawals has as restocked.
 RESTOCKED = "\0restocked"
+# Matches plain words and numbers, which a multi-valued feature reads unchanged.
 _WORDS = re.compile(r"\w+(?:[ .:/-]\w+)*")
 
 
@@ -65,26 +68,37 @@ def filter_mask(
     Without `fids`, all restocked items count as available, which suits a search whose results are checked again.
     """
     for condition in filters:
-        if (overrule := condition.overrule) is not None:
-            mask = filter_mask([condition._replace(overrule=None)], attributes, among)
-            if fids is not None:
-                mask = overrule(fids, mask)
-            among = among & np.logical_or(mask, attributes.get(RESTOCKED, mask))
+        if condition.overrule is None:
+            among = _apply_filter(condition, attributes, among)
             continue
-        values: Values = attributes[condition.feature]
-        if condition.any_of.dtype.kind == "c":
-            values = values + 1j * attributes[rounding_error_key(condition.feature)]
-        if len(condition.any_of):
-            among = among & _is_in_sorted(values, condition.any_of)
-        if len(condition.none_of):
-            among = among & ~_is_in_sorted(values, condition.none_of)
-        if condition.is_positive:
-            among = among & ~(values <= 0)
-        with np.errstate(invalid="ignore"):  # of complex NaN
-            if len(condition.at_least):
-                among = among & (values >= condition.at_least)
-            if len(condition.at_most):
-                among = among & (values <= condition.at_most)
+
+        passing = _apply_filter(condition, attributes, among)
+        if fids is not None:
+            passing = condition.overrule(fids, passing)
+        if RESTOCKED in attributes:
+            passing = np.logical_or(passing, attributes[RESTOCKED])
+        among = among & passing
+    return among
+
+
+def _apply_filter(condition: AttributeFilter, attributes: Mapping[str, F64], among: Bool) -> Bool:
+    """Return a mask of the items in `among` whose stored attribute meets the condition."""
+    values: Values = attributes[condition.feature]
+    has_large_integers = condition.any_of.dtype.kind == "c"
+    if has_large_integers:
+        values = values + 1j * attributes[rounding_error_key(condition.feature)]
+
+    if len(condition.any_of):
+        among = among & _is_in_sorted(values, condition.any_of)
+    if len(condition.none_of):
+        among = among & ~_is_in_sorted(values, condition.none_of)
+    if condition.is_positive:
+        among = among & ~(values <= 0)  # NaN passes
+    with np.errstate(invalid="ignore"):  # of complex NaN
+        if len(condition.at_least):
+            among = among & (values >= condition.at_least)
+        if len(condition.at_most):
+            among = among & (values <= condition.at_most)
     return among
 
 
@@ -93,14 +107,16 @@ def _is_in_sorted(values: Values, ascending: Values) -> Bool:
 
     An item with several values is a member if any of them is.
     """
-    found: Bool = (
-        np.logical_or.reduce(np.equal.outer(ascending, values))
-        if len(ascending) < 10
-        else ascending.take(np.searchsorted(ascending, values), mode="clip") == values
-    )
+    is_member: Bool
+    if len(ascending) < _LEAST_SEARCHED:
+        is_member = np.logical_or.reduce(np.equal.outer(ascending, values))
+    else:
+        is_member = ascending.take(np.searchsorted(ascending, values), mode="clip") == values
+
     if values.ndim > 1:
-        return np.asarray(found.any(axis=1))
-    return found | np.isnan(values) if np.isnan(ascending[-1]) else found
+        return np.asarray(is_member.any(axis=1))
+    lists_unknown = np.isnan(ascending[-1])  # NaN sorts last, and equals nothing
+    return is_member | np.isnan(values) if lists_unknown else is_member
 
 
 def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:
@@ -111,8 +127,9 @@ def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attr
         raise BadRequestError(
             f"the request has {len(messages)} filters; send at most {_MOST_FILTERS}"
         )
-    known = filterable_features(spec)
-    allowed = [*known.values(), *(f for f in spec.features if f.name == spec.recommended)]
+
+    attributes = filterable_features(spec)
+    allowed = [*attributes.values(), *(f for f in spec.features if f.name == spec.recommended)]
     # Requests refer to features by their column names.
     by_name = {f.columns[0]: f for f in allowed} | {f.name: f for f in allowed}
     for message in messages:
@@ -120,7 +137,7 @@ def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attr
             raise FeatureValueError(
                 message.feature,
                 "cannot be used in a filter; filters accept only the item, and categorical, multi_valued and numeric features that "
-                f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
+                f"set attribute_of: {spec.recommended} ({', '.join(attributes) or 'the job has none'})",
             )
     return [_parse_filter(message, by_name[message.feature], spec) for message in messages]
 
@@ -136,6 +153,7 @@ def availability_filters(settings: RecommendSettings, spec: FeatureSpec) -> list
             f"the model would recommend unavailable items, because it lacks {settings.available}, which the "
             "serving job names in serve.recommend.available; add that attribute to its features"
         )
+
     if isinstance(feature, FidFeature):
         none_of = np.sort(filter_values(feature, unavailable_values(settings.unavailable), spec))
         return [AttributeFilter(feature.name, unset, none_of, unset, unset)]
@@ -153,17 +171,24 @@ def _parse_filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> At
             "at_least and at_most work only on numeric features and must not be NaN; use any_of or "
             "none_of to list values instead",
         )
-    given = [
-        np.sort(filter_values(feature, values, spec))
-        for values in (message.any_of, message.none_of)
-    ]
-    given += [np.array([float(spec.missing.canonical(str(x))) for x in xs]) for xs in (least, most)]
+
+    any_of = np.sort(filter_values(feature, message.any_of, spec))
+    none_of = np.sort(filter_values(feature, message.none_of, spec))
+    at_least = _canonical_bounds(least, spec)
+    at_most = _canonical_bounds(most, spec)
     if isinstance(feature, FidFeature):
-        return AttributeFilter(feature.name, given[0], given[1], given[2], given[3])
-    sizes = np.abs(np.concatenate(given).real)
-    is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
-    any_of, none_of, at_least, at_most = (bound + 0j if is_large else bound.real for bound in given)
-    return AttributeFilter(feature.name, any_of, none_of, at_least, at_most)
+        return AttributeFilter(feature.name, any_of, none_of, at_least, at_most)
+
+    # Complex numbers are needed only in the range in which float64 rounds a 64-bit integer.
+    magnitudes = np.abs(np.concatenate([any_of, none_of, at_least, at_most]).real)
+    if ((magnitudes >= LEAST_ROUNDED) & (magnitudes <= MOST_ROUNDED)).any():
+        return AttributeFilter(feature.name, any_of + 0j, none_of + 0j, at_least + 0j, at_most + 0j)
+    return AttributeFilter(feature.name, any_of.real, none_of.real, at_least, at_most)
+
+
+def _canonical_bounds(bounds: Sequence[float], spec: FeatureSpec) -> F64:
+    """Return bounds in the form in which the job stores numbers, so that an equal value passes."""
+    return np.array([float(spec.missing.canonical(str(bound))) for bound in bounds])
 
 
 def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
@@ -172,15 +197,17 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
         return np.empty(0)
     if feature.reads == "id" or (isinstance(feature, MultiValued) and _are_words(feature, texts)):
         return text_identities(texts, spec.missing).astype(np.float64)
+
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
     rows = InputRows(columns, np.zeros(len(texts), np.int64), spec.missing)
     if isinstance(feature, MultiValued):
         # Each string is one value, as in a list, unless it holds the separator.
-        found = replace(feature, attribute_of=None).extract(rows, {})
-        lacking = np.full(np.count_nonzero(found.lengths == 0), MISSING_IDENTITY)
-        return np.append(fids_to_values(found.fids), lacking).astype(np.float64)
+        extracted = replace(feature, attribute_of=None).extract(rows, {})
+        missing = np.full(np.count_nonzero(extracted.lengths == 0), MISSING_IDENTITY)
+        return np.append(fids_to_values(extracted.fids), missing).astype(np.float64)
     if isinstance(feature, FidFeature):
         return fids_to_values(feature.extract(rows, {}).fids).astype(np.float64)
+
     assert isinstance(feature, Numeric)  # noqa: S101  # no other kind is filterable
     unreadable = feature.numbers(rows).unreadable
     if unreadable is not None and unreadable.any():

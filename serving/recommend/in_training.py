@@ -1,4 +1,4 @@
-"""Compute what Recommend would return for training examples, from the shards' weights (docs/design/retrieval.md#metrics)."""
+"""Compute the results of Recommend for training examples, from the shards' weights (docs/design/retrieval.md#metrics)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class _PulledWeights:
     """A source of weights that pulls from the shards. The dense variables are pulled once for each round."""
 
     def bind_client(self, client: RoutingClient, event_ts_us: int) -> None:
-        self._client, self._dense = client, client.pull_dense()
+        self._client = client
+        self._dense = client.pull_dense()
         self._version = ModelVersion("", (ShardVersion(0, 0, 0, event_ts_us, 0),))
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
@@ -71,11 +72,14 @@ class TrainingRecommender:
         self.shortlist = shortlist_size(settings, spec)
         self._available = availability_filters(settings, spec)
         self._user_items = UserItemLog.from_spec(spec)
+
         replica = build_replica(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = build_factoriser(self._predictor, is_strict=is_strict)
         self.has_towers = isinstance(self._factoriser, TowerFactoriser)
+        # Whether the full model ranks the shortlist. It need not if its scores equal the dot products.
         self.reranks = True
+
         self.item = self._factoriser.item.name
         self._attributes = {
             feature.name for feature in spec.features if feature.attribute_of == self.item
@@ -101,48 +105,55 @@ class TrainingRecommender:
             self._varying |= self._varying_features(batch, slates)
         contexts = self._strip_item_and_labels(select_rows(batch, rows))
         excluded = [self._excluded_items(contexts, row) for row in range(len(rows))]
+
         top = np.zeros((len(rows), k), np.uint64)
         items = items[recommendable_mask(items, self._weights)]
         if not len(items):
             return top, excluded, items
+
         items, factors = self._retrieval_factors(items)
-        plain = self._fill_features(contexts, np.arange(len(rows) + 1))
-        users = self._factoriser.user_vectors(plain)
+        filled = self._fill_features(contexts, np.arange(len(rows) + 1))
+        users = self._factoriser.user_vectors(filled)
+
         self.reranks = True
         # Begin with the longest history, because a part of forward() may be inactive for a new user.
         order = sorted(range(len(rows)), key=lambda row: -len(excluded[row]))
         for row in order:
-            had = excluded[row]
+            seen = excluded[row]
             products = factors[:, 0] + factors[:, 1:] @ users[row]
             size = max(self.shortlist, 2 * k) if self.reranks else k
-            listed = _top_k_indices(products, size + len(had))
-            listed = listed[~np.isin(items[listed], had)]
-            if self.reranks and len(listed):
-                scores = self._score_items(contexts, row, items[listed])
-                if self.has_towers and row == order[0]:  # many modules only multiply their vectors
-                    error = np.ptp(scores - products[listed])
+            best = _top_k_indices(products, size + len(seen))
+            best = best[~np.isin(items[best], seen)]
+
+            if self.reranks and len(best):
+                scores = self._score_items(contexts, row, items[best])
+                # Many modules only multiply their towers' vectors, which the first request shows.
+                if self.has_towers and row == order[0]:
+                    error = np.ptp(scores - products[best])
                     self.reranks = bool(error >= _ROUNDING * np.ptp(scores))
-                listed = listed[_top_k_indices(scores, k)]
-            top[row, : len(listed)] = items[listed[:k]]
+                best = best[_top_k_indices(scores, k)]
+            top[row, : len(best)] = items[best[:k]]
         return top, excluded, items
 
     def _excluded_items(self, contexts: Batch, row: int) -> U64:
         """Return the items that the user of one request has had."""
-        seen = (feature.name for feature in self._spec.fid_features if feature.target == self.item)
-        found = [contexts.columns[name].take(np.array([row])).fids for name in seen]
+        history_names = (
+            feature.name for feature in self._spec.fid_features if feature.target == self.item
+        )
+        items = [contexts.columns[name].take(np.array([row])).fids for name in history_names]
         if self._user_items is not None:
-            found.append(self._user_items.user_items(contexts, row, self._predictor.pull))
-        return np.unique(np.concatenate([np.empty(0, np.uint64), *found]))
+            items.append(self._user_items.user_items(contexts, row, self._predictor.pull))
+        return np.unique(np.concatenate([np.empty(0, np.uint64), *items]))
 
     def _retrieval_factors(self, items: U64) -> tuple[U64, F32]:
         """Return the items that are not withdrawn, and their retrieval factors."""
         factors = []
         masks = []
-        for at in range(0, len(items), _CHUNK):
-            found = self._factoriser.item_factors(items[at : at + _CHUNK])
-            every = np.ones(len(found.factors), np.bool_)
-            masks.append(filter_mask(self._available, found.attributes, every))
-            factors.append(found.factors[masks[-1]])
+        for start in range(0, len(items), _CHUNK):
+            chunk = self._factoriser.item_factors(items[start : start + _CHUNK])
+            every = np.ones(len(chunk.factors), np.bool_)
+            masks.append(filter_mask(self._available, chunk.attributes, every))
+            factors.append(chunk.factors[masks[-1]])
         return items[np.concatenate(masks)], np.concatenate(factors)
 
     def _score_items(self, contexts: Batch, row: int, items: U64) -> F32:
@@ -154,6 +165,7 @@ class TrainingRecommender:
         logits = self._predictor.logits(self._fill_features(batch, None)).reshape(len(items), -1)
         if self._spec.value is not None:
             return self._spec.value.expected(self._factoriser.loss.predictions(logits))
+
         logits = logits[:, 0]
         shares = self._factoriser.shares
         return (
@@ -162,9 +174,9 @@ class TrainingRecommender:
 
     def _fill_features(self, batch: Batch, slates: I64 | None) -> Batch:
         """Fill in attributes and statistics. Histories stay, because the shards lack the batch's own events."""
-        found = self._predictor.enrich_batch(batch, slates)
+        enriched = self._predictor.enrich_batch(batch, slates)
         histories = {name: batch.columns[name] for name in self._histories}
-        return replace(found, columns={**found.columns, **histories})
+        return replace(enriched, columns={**enriched.columns, **histories})
 
     def _strip_item_and_labels(self, batch: Batch) -> Batch:
         """Return the examples as requests: without labels, and without anything that describes their items."""
@@ -178,6 +190,7 @@ class TrainingRecommender:
             elif field.name in unknown:
                 missing = missing_fid(slot_prefix(field.name, field.slot))
                 columns[field.name] = FidColumn(np.full(batch.size, missing))
+
         for name in unknown.intersection(spec.layout.dense_slices):
             span = spec.layout.dense_slices[name]
             # NaN makes the enrichers fill in the item's stored value.

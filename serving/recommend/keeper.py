@@ -10,7 +10,7 @@ import logging
 import math
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -51,6 +51,16 @@ _MOVES = 8
 _SPARE = 8
 # The sweep hurries while it changes a tower's vectors by more than this share of their spread.
 _MOST_DRIFT = 0.05
+# The drift is measured on one of this many items.
+_DRIFT_STRIDE = 16
+
+
+class _WithdrawalMasks(NamedTuple):
+    """Masks of the catalog's items, and the versions of the withdrawals and the catalog for which they hold."""
+
+    versions: object
+    is_searchable: Bool
+    is_restocked: Bool
 
 
 def recommendable_mask(fids: U64, weights: WeightSource) -> Bool:
@@ -85,10 +95,13 @@ class CatalogKeeper:
         self.is_drifting = False
         self._state_tables = [enricher.table for enricher in predictor.spec.enrichers]
         self._exact_up_to = exact_up_to
+
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
+        # The IVF index in use, the one being built, and the number of item updates since that build began.
         self.groups: IvfIndex | None = None
         self._next_index: IvfIndex | None = None
         self._moves = 0
+
         self._watched: dict[RowReader, RowChanges] = {}
         self._model_version: object = None
         self._new: deque[U64] = deque()
@@ -97,12 +110,13 @@ class CatalogKeeper:
         self._is_queued = np.zeros(0, np.bool_)
         # The sweep's next position, and how many are not refreshed since the model last changed.
         self._sweep_position = self._stale_count = 0
+        # The number of chunks that the sweep may still refresh before the next scan.
         self._sweep_chunks = math.inf
         self._rechecked = np.empty(0, np.uint64)
+
         self._has_warned = False
         self._withdrawals = predictor.withdrawals
-        # Masks of the items that are not withdrawn and that are restocked, after the versions for which they hold.
-        self._searchable: tuple[object, Any, Any] = None, None, None
+        self._masks: _WithdrawalMasks | None = None
 
     def scan_changes(self, sweep_share: float | None = None) -> None:
         """Scan the replica for new and changed items, and queue them.
@@ -110,18 +124,35 @@ class CatalogKeeper:
         sweep_share: The share of all items to refresh until the next scan, but at least a chunk. None is no limit.
         """
         item = self._factoriser.item
-        catalog = self.catalog
         tables = (*filter_name_tables(self.replica.store_factories), item.table)
         readers = [reader for name in tables for reader in self.replica.row_readers(name)]
         self._watched = {
             reader: self._watched.get(reader) or RowChanges(reader, item.slot) for reader in readers
         }
+
         written = np.concatenate([rows.take_changed_fids() for rows in self._watched.values()])
         fids = np.sort(np.append(written, self._rechecked))
         # An item's attributes may come from another shard than its embedding, and so arrive later.
-        self._rechecked = written[: _CHUNK if self.replica.shard_count > 1 else 0].copy()
-        fids = np.delete(fids, np.flatnonzero(fids[1:] == fids[:-1]))
+        recheck_count = _CHUNK if self.replica.shard_count > 1 else 0
+        self._rechecked = written[:recheck_count].copy()
+        duplicates = np.flatnonzero(fids[1:] == fids[:-1])
+        self._queue_items(np.delete(fids, duplicates))
+
+        size = len(self.catalog.items.fids)
+        self._sweep_chunks = (
+            math.inf if sweep_share is None else max(1, round(sweep_share * size / _CHUNK))
+        )
+        version = self._observe_model(readers)
+        if version != self._model_version:
+            self._model_version = version
+            # The sweep also passes the positions of the items that are about to be added.
+            self._stale_count = size + _CHUNK * len(self._new) if size else 0
+
+    def _queue_items(self, fids: U64) -> None:
+        """Queue distinct items as new or as changed, depending on whether the catalog has them."""
+        catalog = self.catalog
         places = catalog.indices_of(fids)
+
         size = len(catalog.items.fids)
         if len(self._is_queued) < size:
             self._is_queued = np.append(self._is_queued, np.zeros(size, np.bool_))
@@ -131,26 +162,23 @@ class CatalogKeeper:
         changed = changed[~self._is_queued[changed]]
         self._is_queued[changed] = True
         self._changed.extendleft(_split_into_chunks(catalog.items.fids[changed]))
-        self._sweep_chunks = (
-            math.inf if sweep_share is None else max(1, round(sweep_share * size / _CHUNK))
-        )
-        readers += [
+
+    def _observe_model(self, item_readers: list[RowReader]) -> object:
+        """Return a value that changes whenever the items' factors may have changed."""
+        item = self._factoriser.item
+        readers = item_readers + [
             reader for name in self._state_tables for reader in self.replica.row_readers(name)
         ]
         probe = np.array([slot_prefix(item.name, item.slot)], np.uint64)
-        learned = (
+        return (
             self.replica.version().newest_event_ts_us,
             [(id(reader), reader.write_count) for reader in readers],
             # Large layers arrive at their own pace, possibly after the last row.
             self._has_towers and self._factoriser.item_factors(probe).factors.tobytes(),
         )
-        if learned != self._model_version:
-            # The sweep also passes the positions of the items that are about to be added.
-            self._model_version = learned
-            self._stale_count = size and size + _CHUNK * len(self._new)
 
     def load(self, fids: U64) -> None:
-        """Make the catalog hold these items as they are now. For weights that no replica holds, in place of scan_changes()."""
+        """Add these items and refresh all others. This replaces scan_changes() if no replica holds the weights."""
         items = self.catalog.items
         for chunk in _split_into_chunks(np.union1d(fids, items.fids[items.is_there])):
             self._refresh_items(chunk)
@@ -161,13 +189,16 @@ class CatalogKeeper:
         version = self.catalog.membership_version
         items = self.catalog.items
         if len(withdrawals.keys):
-            cached, mask, restocked = self._searchable
-            if cached != (versions := (withdrawals, version, len(items.fids))):
-                mask = items.is_there & ~self._mask_of(withdrawals.items, len(items.fids))
-                restocked = self._mask_of(withdrawals.restocked_items(), len(items.fids))
-                self._searchable = versions, mask, restocked
-            attributes = {**items.attributes, RESTOCKED: restocked}
-            items = items._replace(is_there=mask, attributes=attributes)
+            size = len(items.fids)
+            versions = withdrawals, version, size
+            masks = self._masks
+            if masks is None or masks.versions != versions:
+                is_searchable = items.is_there & ~self._mask_of(withdrawals.items, size)
+                is_restocked = self._mask_of(withdrawals.restocked_items(), size)
+                masks = self._masks = _WithdrawalMasks(versions, is_searchable, is_restocked)
+            attributes: dict[str, Any] = {**items.attributes, RESTOCKED: masks.is_restocked}
+            items = items._replace(is_there=masks.is_searchable, attributes=attributes)
+
         if only is None:
             return items
         return items._replace(is_there=items.is_there & self._mask_of(only, len(items.fids)))
@@ -192,10 +223,11 @@ class CatalogKeeper:
             places = places[filter_mask(filters, attributes, items.is_there[places])]
             if len(places) >= k:
                 return items.fids[places[:k]]
+
+        # Search exactly if there is no index, or too few of its results pass the filters.
         items = self.searchable_items(only)
-        return items.fids[
-            items.top_k(user_vector, k, filter_mask(filters, items.attributes, items.is_there))
-        ]
+        allowed = filter_mask(filters, items.attributes, items.is_there)
+        return items.fids[items.top_k(user_vector, k, allowed)]
 
     def request_rescan(self) -> None:
         """Make the next scan_changes() rescan all items."""
@@ -228,30 +260,31 @@ class CatalogKeeper:
         if self._stale_count <= 0 or not self._sweep_chunks:
             return False
         self._sweep_chunks -= 1
-        own = slice(self._sweep_position, min(self._sweep_position + _CHUNK, len(items.fids)))
-        self._sweep_position, self._stale_count = (
-            own.stop % len(items.fids),
-            self._stale_count - (own.stop - own.start),
-        )
-        places = own.start + np.flatnonzero(items.is_there[own])
-        before = items.factors(places[::16])
+        start = self._sweep_position
+        end = min(start + _CHUNK, len(items.fids))
+        self._sweep_position = end % len(items.fids)
+        self._stale_count -= end - start
+
+        places = start + np.flatnonzero(items.is_there[start:end])
+        sample = places[::_DRIFT_STRIDE]
+        before = items.factors(sample)
+
         self._refresh_items(items.fids[places])
         if self._has_towers and len(places):
-            change = np.linalg.norm(items.factors(places[::16]) - before)
-            self.is_drifting = bool(change > _MOST_DRIFT * np.linalg.norm(before - before.mean(0)))
+            change = np.linalg.norm(items.factors(sample) - before)
+            spread = np.linalg.norm(before - before.mean(0))
+            self.is_drifting = bool(change > _MOST_DRIFT * spread)
         return True
 
     def rebuild_index_step(self) -> bool:
         """Do one step of rebuilding the IVF index in the background. Return False if no rebuild is due."""
         items = self.catalog.items
         groups = self.groups
-        if (
-            self._exact_up_to is None
-            or len(self.catalog) <= self._exact_up_to
-            or not self._factoriser.dim
-        ):
+        is_large = self._exact_up_to is not None and len(self.catalog) > self._exact_up_to
+        if not (is_large and self._factoriser.dim):
             self.groups = self._next_index = None
             return False
+
         if self._next_index is None:
             size = len(items.fids)
             if groups is not None and size < 2 * groups.began_with and self._moves < _MOVES * size:
@@ -271,7 +304,8 @@ class CatalogKeeper:
         places = self.catalog.indices_of(fids)
         self._is_queued[places[(places >= 0) & (places < len(self._is_queued))]] = False
         eligible = recommendable_mask(fids, self._weights)
-        if len(gone := fids[~eligible]):
+        gone = fids[~eligible]
+        if len(gone):
             self.catalog.remove(gone)
             if not self._has_warned and has_overlong_name(gone, partial(read_rows, self._weights)):
                 self._has_warned = True
@@ -281,6 +315,7 @@ class CatalogKeeper:
                 )
         if not eligible.any():
             return
+
         places = self.catalog.put(fids[eligible], self._factoriser.item_factors(fids[eligible]))
         self._moves += len(places)
         for groups in (self.groups, self._next_index):
@@ -291,4 +326,4 @@ class CatalogKeeper:
 
 
 def _split_into_chunks(fids: U64) -> list[U64]:
-    return [fids[at : at + _CHUNK] for at in range(0, len(fids), _CHUNK)]
+    return [fids[start : start + _CHUNK] for start in range(0, len(fids), _CHUNK)]

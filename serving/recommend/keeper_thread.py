@@ -17,8 +17,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The pause between maintenance rounds, and each phase's time budget. Sweeping usually takes at most a tenth of a core.
-_PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
+# The pause between maintenance rounds.
+_PAUSE_S = 0.05
+# The time budget of each phase of a round. The sweep usually takes at most a tenth of a core.
+_CATCH_UP_S = 0.25
+_REBUILD_S = 0.1
+_SWEEP_S = 0.005
 # The replica is scanned once per model version, and at least this often.
 _SCAN_S = 0.5
 # A sweep only follows the drift of shared weights, so it is spread over this time. Changed items do not wait.
@@ -42,9 +46,10 @@ class KeeperThread:
         """Start the catalog thread. Idempotent."""
         with self._lock:
             if self._thread is None:
-                given = self.keeper, self._clock, self.loaded, self._closed
+                # The thread must not refer to this object, or it would never be freed.
+                arguments = self.keeper, self._clock, self.loaded, self._closed
                 self._thread = threading.Thread(
-                    target=_run_keeper, args=given, name="catalog", daemon=True
+                    target=_run_keeper, args=arguments, name="catalog", daemon=True
                 )
                 self._thread.start()
 
@@ -86,10 +91,11 @@ def _run_keeper(
                 keeper.scan_changes(sweep_share=(now_s - scanned_s) / _PASS_S)
                 scanned_version = version
                 scanned_s = now_s
+
             is_behind = repeat_until_done(keeper.catch_up, _CATCH_UP_S)
             if keeper.has_all_items:
                 loaded.set()
-                repeat_until_done(keeper.rebuild_index_step, _REGROUP_S)
+                repeat_until_done(keeper.rebuild_index_step, _REBUILD_S)
                 # While a tower drifts, the sweep gets as long as the rest of the round.
                 round_s = min(clock.monotonic_s() - now_s + _PAUSE_S, _CATCH_UP_S)
                 sweep_s = round_s if keeper.is_drifting else _SWEEP_S

@@ -107,14 +107,15 @@ def build_recommend_request(
     _check_count("k", k)
     if not isinstance(cast("object", page), str) or not page.isascii():
         raise BadRequestError(f"page is {page!r:.40}; send the next_page of the previous response")
-    for name, given in (("context", context), ("where", where), ("max_per", max_per)):
-        if given is not None and not hasattr(given, "items"):
+    for name, mapping in (("context", context), ("where", where), ("max_per", max_per)):
+        if mapping is not None and not hasattr(mapping, "items"):
             raise BadRequestError(
-                f"{name} must be a mapping from feature names to values; found {type(given).__name__}"
+                f"{name} must be a mapping from feature names to values; found {type(mapping).__name__}"
             )
     guests = values_to_strings("guest", guest)
     if len(guests) > 1:
         raise BadRequestError(f"guest has {len(guests)} IDs; send one")
+
     request = pb.RecommendRequest(
         context=row_wise_request({} if context is None else context, []).context,
         k=k,
@@ -124,19 +125,35 @@ def build_recommend_request(
         explore=None if explore is None else encode_exploration(explore),
         page=page,
     )
-    for name, most in () if max_per is None else max_per.items():
+
+    if max_per is not None:
+        _add_caps(request, max_per)
+    if where is not None:
+        _add_filters(request, where)
+    return request
+
+
+def _add_caps(request: pb.RecommendRequest, max_per: Mapping[Any, int]) -> None:
+    for name, limit in max_per.items():
         if not isinstance(name, str):
             raise BadRequestError(f"max_per has the key {name!r}; use the name of an attribute")
-        _check_count(f"max_per[{name!r}]", most)
-        request.max_per[values_to_strings("max_per", name)[0]] = int(most)
-    for name, wanted in () if where is None else where.items():
-        if isinstance(wanted, Between):
-            set_filter_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
-        elif not isinstance(wanted, Not):
-            request.where.add(feature=name, any_of=values_to_strings(name, wanted))
-        elif unwanted := values_to_strings(name, wanted.values):
-            request.where.add(feature=name, none_of=unwanted)
-    return request
+        _check_count(f"max_per[{name!r}]", limit)
+        [key] = values_to_strings("max_per", name)
+        request.max_per[key] = int(limit)
+
+
+def _add_filters(request: pb.RecommendRequest, where: Where) -> None:
+    for name, condition in where.items():
+        if isinstance(condition, Between):
+            set_filter_bounds(
+                request.where.add(feature=name), condition.at_least, condition.at_most
+            )
+        elif isinstance(condition, Not):
+            unwanted = values_to_strings(name, condition.values)
+            if unwanted:
+                request.where.add(feature=name, none_of=unwanted)
+        else:
+            request.where.add(feature=name, any_of=values_to_strings(name, condition))
 
 
 def _check_count(name: str, count: Any) -> None:
@@ -159,22 +176,23 @@ def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
 
     Bounds are sent as doubles. A large integer is rounded outward, and `none_of` excludes the extra integers.
     """
-    for side, given, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
-        if given is None:
+    for side, value, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
+        if value is None:
             continue
         try:
-            bound = float(str(given) if isinstance(given, np.float32) else given)
+            # A float32 goes through its digits, so that 0.1 does not become 0.10000000149.
+            bound = float(str(value) if isinstance(value, np.float32) else value)
         except OverflowError:
-            bound = math.inf if given > 0 else -math.inf
+            bound = math.inf if value > 0 else -math.inf
         except (TypeError, ValueError):
-            why = f"the bound {given!r} is not a number; use an integer or a float"
+            why = f"the bound {value!r} is not a number; use an integer or a float"
             raise FeatureValueError(message.feature, why) from None
-        if (
-            isinstance(given, int | np.integer | Decimal)
-            and LEAST_ROUNDED <= abs(bound) <= MOST_ROUNDED
-        ):
-            integer = int(given)
-            if (int(bound) - integer) * outward < 0:
+
+        is_exact_type = isinstance(value, int | np.integer | Decimal)
+        if is_exact_type and LEAST_ROUNDED <= abs(bound) <= MOST_ROUNDED:
+            integer = int(value)
+            is_rounded_inward = (int(bound) - integer) * outward < 0
+            if is_rounded_inward:
                 bound = math.nextafter(bound, outward * math.inf)
             message.none_of.extend(map(str, range(int(bound), integer, -outward)))
         setattr(message, side, bound)
@@ -189,15 +207,16 @@ def values_to_strings(name: str, values: Any) -> list[str]:
     elif isinstance(values, str | bytes | bytearray | Mapping) or not isinstance(values, Iterable):
         values = () if values is None else (values,)
     try:
+        # Encoding rejects the strings that are not valid Unicode.
         return [(as_string(value) or "").encode().decode() for value in values]
     except (TypeError, UnicodeError) as error:
         raise FeatureValueError(name, f"{error}; use strings or numbers") from error
 
 
 def decode_recommendation(response: pb.RecommendResponse) -> Recommendation:
-    found = decode_prediction(response.prediction)
+    prediction = decode_prediction(response.prediction)
     return build_recommendation(
-        found, response.items, response.among, response.reasons, response.next_page
+        prediction, response.items, response.among, response.reasons, response.next_page
     )
 
 
@@ -208,7 +227,7 @@ def build_recommendation(
     reasons: Iterable[str],
     next_page: str = "",
 ) -> Recommendation:
-    own = {name: getattr(prediction, name) for name in Prediction.__dataclass_fields__}
+    fields = {name: getattr(prediction, name) for name in Prediction.__dataclass_fields__}
     return Recommendation(
-        **own, items=tuple(items), among=among, reasons=tuple(reasons), next_page=next_page
+        **fields, items=tuple(items), among=among, reasons=tuple(reasons), next_page=next_page
     )

@@ -14,7 +14,9 @@ from trilith.serving.errors import BadRequestError
 if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
-_ITEM_BYTES, _CHECK_BYTES = IDENTITY_BITS // 8, 3
+# A token is the base64 of a checksum, followed by the low bytes of each item's identity.
+_CHECK_BYTES = 3
+_ITEM_BYTES = IDENTITY_BITS // 8
 
 
 def encode_page_token(items: I64) -> str:
@@ -27,6 +29,7 @@ def decode_page_token(token: str, most: int) -> I64:
     """Return the identities in a token, or none for "". Raises BadRequestError."""
     if not token:
         return np.empty(0, np.int64)
+
     try:
         decoded = base64.urlsafe_b64decode(token)
     except ValueError:
@@ -37,11 +40,14 @@ def decode_page_token(token: str, most: int) -> I64:
         raise BadRequestError(
             "page is not a page token; send the next_page of the previous response unchanged"
         )
-    if (count := len(body) // _ITEM_BYTES) > most:
+
+    count = len(body) // _ITEM_BYTES
+    if count > most:
         raise BadRequestError(
             f"the earlier pages have {count:,} items, but this server's limit is {most:,} "
             "(serve.max_candidates); start again without page"
         )
+
     words = np.zeros((count, 8), np.uint8)
     words[:, :_ITEM_BYTES] = np.frombuffer(body, np.uint8).reshape(count, _ITEM_BYTES)
     return words.view("<i8").reshape(-1)

@@ -25,10 +25,12 @@ LEAST_PAYOFF = 0.2
 _SAMPLED_AGES = np.linspace(0, 1, 32) ** 2
 # Dispersion measures how much the items' click rates differ; see rate_dispersion(). Its prior is _PRIOR_SHARE of the
 # largest possible dispersion, capped at 1. The prior counts as much as _PRIOR_ITEMS items with many views.
-_PRIOR_SHARE, _PRIOR_ITEMS = 0.1, 10
+_PRIOR_SHARE = 0.1
+_PRIOR_ITEMS = 10
 # A feed explores at full strength if two conditions hold: the dispersion of click rates reaches _FULL_DISPERSION, and
 # the items with the highest click rates average _FULL_CLICKS more clicks after their first click.
-_FULL_DISPERSION, _FULL_CLICKS = 0.3, 10
+_FULL_DISPERSION = 0.3
+_FULL_CLICKS = 10
 # If good items get this many clicks each, exploration costs so little that it pays even if click rates barely differ.
 _ABUNDANT_CLICKS = 1_000
 # A new feed has few clicks so far, so the clicks expected from this many future views are added to a good item's clicks.
@@ -89,6 +91,8 @@ class ExplorationPayoff:
         exposure = self._retrieval.exposure
         assert feed is not None  # noqa: S101  # the caller has a feed
         assert exposure is not None  # noqa: S101
+
+        # `outcomes` has the promising items, then the sampled ones, and last the totals of all items.
         promising = feed.promising
         sampled = exposure.arrivals_at_ages(_SAMPLED_AGES, feed.arrivals, self._pull)
         fids = self._retrieval.state.item_fids(np.append(promising, sampled))
@@ -97,22 +101,30 @@ class ExplorationPayoff:
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
             return Payoff()
+
         # The gain from discovering a good item is the clicks after its first click. `promising` lists the items with
         # the highest click rates. Skip any that show 0 clicks, which means that their counters have expired.
         clicks = outcomes.clicks[: len(promising)]
-        later = clicks[clicks > 0] - 1
-        items = exposure.arrived_item_count(self._pull)
-        earned = max(later.sum() / (len(later) + 1), outcomes.clicks[-1] / (items + 1))
-        earned += _COMING_VIEWS * outcomes.overall_ctr
+        later_clicks = clicks[clicks > 0] - 1
+        item_count = exposure.arrived_item_count(self._pull)
+        clicks_per_find = max(
+            later_clicks.sum() / (len(later_clicks) + 1), outcomes.clicks[-1] / (item_count + 1)
+        )
+        clicks_per_find += _COMING_VIEWS * outcomes.overall_ctr
+
         # An item that has no events besides its clicks in this feed must have been discovered by the feed's exploration.
         is_own_find = as_float64(rows[ITEMS])[:, -1] <= outcomes.clicks[:-1]
         own_share = (clicks[is_own_find[: len(clicks)]].sum() + 1) / (clicks.sum() + 1)
-        traffic = min(earned / _FULL_CLICKS + own_share, 1)
+        traffic_factor = min(clicks_per_find / _FULL_CLICKS + own_share, 1)
+
         dispersion = rate_dispersion(Outcomes(outcomes.rows[len(promising) :]))
-        differences = min(dispersion / _FULL_DISPERSION + earned / _ABUNDANT_CLICKS, 1)
+        dispersion_factor = min(
+            dispersion / _FULL_DISPERSION + clicks_per_find / _ABUNDANT_CLICKS, 1
+        )
+
         outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
-        overall = float(max(traffic * differences, LEAST_PAYOFF))
-        return _with_ages(overall, outcomes, outside / (items + 1), is_own_find)
+        overall = float(max(traffic_factor * dispersion_factor, LEAST_PAYOFF))
+        return _with_ages(overall, outcomes, outside / (item_count + 1), is_own_find)
 
 
 def _with_ages(
@@ -132,11 +144,16 @@ def _with_ages(
     span_s = young_since_s - outcomes.first_seen_s[-1]
     if span_s <= 0 or outside_per_item <= 0:
         return Payoff(overall)
+
+    # An older item has had more outside events, so its popularity is known with more certainty.
     ages = _SAMPLED_AGES[::-1]
     certainty = np.sqrt(1 + outside_per_item * ages**2)
+
     is_unproven = is_own_find | (outcomes.first_seen_s[:-1] > young_since_s)
     expected = outcomes.views[:-1][is_unproven].sum() * outcomes.overall_ctr
     success = min((outcomes.clicks[:-1][is_unproven].sum() + 1) / (expected + 1), 1)
+
+    # With a success of 1, a factor is inversely proportional to the certainty. With 0, all factors are equal.
     of_oldest = min(_MOST_RAISE / certainty[0], 1)
     factors = of_oldest * (certainty[0] / certainty) ** success
     return Payoff(overall, (young_since_s - span_s * ages, factors), float(success))

@@ -48,7 +48,7 @@ def build_recommender(
     most: int,
     random_share: float | None = None,
 ) -> Recommender | None:
-    """Return what answers a model's Recommend requests, or None if its job does not recommend."""
+    """Return the handler of a model's Recommend requests, or None if its job does not recommend."""
     if (item := predictor.spec.recommended) is None:
         return None
     return Recommender(predictor, settings or RecommendSettings(item), clock, most, random_share)
@@ -74,6 +74,7 @@ class Recommender:
         [self._item] = (
             feature for feature in spec.fid_features if feature.name == spec.recommended
         )
+
         model = predictor.make_model()
         self.retriever: Retriever = (
             SourcedRetriever(predictor, model, settings, clock)
@@ -109,30 +110,32 @@ class Recommender:
 
     def recommend(self, request: pb.RecommendRequest, context: Context) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
-        earlier = decode_page_token(request.page, self._max_items)
+        earlier_pages = decode_page_token(request.page, self._max_items)
         search = self._build_search(request, context)
         search.caps = limits = parse_caps(request.max_per, self._spec)
-        if len(earlier):
-            search.excluded = np.concatenate([search.excluded, earlier])
+        if len(earlier_pages):
+            search.excluded = np.concatenate([search.excluded, earlier_pages])
+
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
             self._remove_ineligible(shortlist, search)
             shortlist.rescore(search)
-            caps = (
-                AttributeCaps(limits, shortlist.attributes())
-                if limits and len(shortlist.fids)
-                else NO_CAPS
-            )
-            while not shortlist.confirm_selection(
-                (selected := select_items(shortlist, search, caps, trial_share)).best
-            ):
-                pass
+
+            caps = NO_CAPS
+            if limits and len(shortlist.fids):
+                caps = AttributeCaps(limits, shortlist.attributes())
+            selected = select_items(shortlist, search, caps, trial_share)
+            while not shortlist.confirm_selection(selected.best):
+                selected = select_items(shortlist, search, caps, trial_share)
+
             if len(selected.best) == search.k:
                 break
             if limits and len(selected.best) > len(search.kept):
+                # The next shortlist keeps these items, and avoids the attribute values that have reached their cap.
                 search.kept = shortlist.fids[selected.best]
                 search.unwanted = caps.filters_for_full_caps(selected.best)
-        shown = np.concatenate([earlier, fids_to_values(shortlist.fids[selected.best])])
+
+        shown = np.concatenate([earlier_pages, fids_to_values(shortlist.fids[selected.best])])
         next_page = encode_page_token(shown) if len(selected.best) else ""
         return _build_top_items(shortlist, selected, search, next_page)
 
@@ -150,7 +153,8 @@ class Recommender:
 
     def _remove_ineligible(self, shortlist: Shortlist, search: Search) -> None:
         """Disallow the candidates that are withdrawn, or that a filter on the item leaves out."""
-        if len((withdrawals := self._withdrawals.current).items):
+        withdrawals = self._withdrawals.current
+        if len(withdrawals.items):
             is_withdrawn = withdrawals.contains(fids_to_values(shortlist.fids[shortlist.allowed]))
             shortlist.allowed = shortlist.allowed[~is_withdrawn]
         if search.only is not None:
@@ -163,6 +167,7 @@ class Recommender:
         on_item = [condition for condition in filters if condition.feature == self._item.name]
         filters = [condition for condition in filters if condition.feature != self._item.name]
         listed = sum(len(condition.any_of) + len(condition.none_of) for condition in on_item)
+
         sizes = {
             "k": k,
             "the length of exclude": len(request.exclude),
@@ -173,12 +178,16 @@ class Recommender:
                 raise BadRequestError(
                     f"{name} is {size}, but this server's limit is {self._max_items} (serve.max_candidates)"
                 )
+
+        # Filters on the item itself become lists of excluded and allowed items.
         excluded = filter_values(self._item, request.exclude, self._spec).astype(np.int64)
         only = None
         for condition in on_item:
             excluded = np.append(excluded, condition.none_of.astype(np.int64))
-            if len(wanted := condition.any_of.astype(np.int64)):
+            if len(condition.any_of):
+                wanted = condition.any_of.astype(np.int64)
                 only = wanted if only is None else np.intersect1d(only, wanted)
+
         slate = self._slate_request(request, k)
         seed = xxh3_64_intdigest(b"" if slate is None else slate.request_id.encode(), _SEED)
         return Search(
@@ -198,7 +207,7 @@ class Recommender:
 def _build_top_items(
     shortlist: Shortlist, selected: SelectedItems, search: Search, next_page: str
 ) -> TopItems:
-    """Return the selected items, with their propensities and what their impressions log."""
+    """Return the selected items, with their propensities and the further columns of their impressions."""
     best, slate, trials = selected
     top = shortlist.build_response(best)
     prediction = top.prediction
@@ -206,18 +215,23 @@ def _build_top_items(
     logged = top.logged
     if search.slate is not None:
         prediction = replace(prediction, request_id=search.slate.request_id, slate=slate)
+
     if slate is not None and shortlist.outcomes is not None:
         outcomes = shortlist.outcomes.take(best)
-        ranked = len(best) - trials
+        ranked = len(best) - trials  # the items on trial come last
         now_s = search.context.event_ts_us / 1e6
-        pairs = zip(outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True)
+        # An item that is shown for the first time logs how long it has waited for that.
+        waits_s = [
+            math.nan if views or first_seen_s < 0 else max(now_s - first_seen_s, 0.0)
+            for views, first_seen_s in zip(
+                outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True
+            )
+        ]
         reasons = reasons[:ranked] + ["new"] * trials
         logged = {
             **logged,
             SOURCE: logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
-            WAIT: [
-                math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in pairs
-            ],
+            WAIT: waits_s,
             CATALOG: [top.among] * len(best),
         }
     return TopItems(top.items, top.query, prediction, top.among, reasons, next_page, logged)

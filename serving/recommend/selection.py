@@ -16,8 +16,8 @@ from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.recommender.candidates import distinct_ids
 from trilith.model.recommender.kernels.candidates import keep_within_caps
 from trilith.serving.errors import FeatureValueError
+from trilith.serving.exploration.choice import choose_slate
 from trilith.serving.exploration.policies import Explore, Slate, SlateRequest
-from trilith.serving.predict.predictor import choose_slate
 from trilith.serving.recommend.factors import NO_VALUE, filterable_features
 from trilith.serving.recommend.filters import AttributeFilter
 
@@ -34,6 +34,8 @@ _NO_SLATE = Slate(_NONE, np.empty(0), np.empty(0), np.empty(0, np.bool_), np.emp
 _MOST_CHANCE = 0.1
 # The default share of positions for trials, if exploration pays in full.
 _TRIAL_SHARE = 0.1
+# An item's log odds count as at most this far below the best, so that every item on trial can be drawn.
+_LOWEST_LOG_ODDS = -20
 
 
 class SelectedItems(NamedTuple):
@@ -44,27 +46,28 @@ class SelectedItems(NamedTuple):
     trials: int = 0
 
 
-def parse_caps(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
+def parse_caps(max_per: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
     """Return a request's `max_per` by feature name. Raises FeatureValueError."""
-    if not given:
+    if not max_per:
         return {}
-    known = [
+
+    attributes = [
         feature for feature in filterable_features(spec).values() if isinstance(feature, FidFeature)
     ]
     # Requests refer to features by their column names.
-    names = {feature.columns[0]: feature.name for feature in known} | {
-        feature.name: feature.name for feature in known
-    }
-    for name, most in given.items():
+    names = {feature.columns[0]: feature.name for feature in attributes}
+    names |= {feature.name: feature.name for feature in attributes}
+
+    for name, limit in max_per.items():
         if name not in names:
             raise FeatureValueError(
                 name,
                 "cannot be used in max_per, which accepts only categorical and multi_valued features that set "
-                f"attribute_of: {spec.recommended} ({', '.join(feature.name for feature in known) or 'the job has none'})",
+                f"attribute_of: {spec.recommended} ({', '.join(feature.name for feature in attributes) or 'the job has none'})",
             )
-        if not most:
+        if not limit:
             raise FeatureValueError(name, "max_per is 0; set it to 1 or more, or use a filter")
-    return {names[name]: most for name, most in given.items()}
+    return {names[name]: limit for name, limit in max_per.items()}
 
 
 class AttributeCaps:
@@ -75,14 +78,16 @@ class AttributeCaps:
         self._names = [*limits]
         columns = []
         for number, name in enumerate(limits):
+            # The values are float64[candidates, any]. A value that a candidate has twice counts once.
             values = np.sort(attributes[name].reshape(len(attributes[name]), -1))
             is_capped = (values != NO_VALUE) & (values != MISSING_IDENTITY)
             is_capped[:, 1:] &= values[:, 1:] != values[:, :-1]
-            columns.append(
-                np.where(is_capped, values.astype(np.int64) | number << IDENTITY_BITS, -1)
-            )
+            # A key has its attribute's number in the high bits, and -1 is no key.
+            keys = values.astype(np.int64) | (number << IDENTITY_BITS)
+            columns.append(np.where(is_capped, keys, -1))
+
         if columns:
-            # Each distinct value has its attribute's number in the high bits.
+            # The distinct keys, each candidate's indices into them, and the limit of each key.
             self._values, self._places = distinct_ids(np.concatenate(columns, axis=1))
             self._limits = np.array([*limits.values()])[self._values >> IDENTITY_BITS]
 
@@ -91,15 +96,20 @@ class AttributeCaps:
         if not self._names:
             return order
         kept = order.copy()
-        return kept[: keep_within_caps(self._places, self._limits.copy(), kept)]
+        count = keep_within_caps(self._places, self._limits.copy(), kept)
+        return kept[:count]
 
     def filters_for_full_caps(self, best: I64) -> list[AttributeFilter]:
-        """Return filters against the values of which the selected candidates have as many as they may."""
-        keep_within_caps(self._places, left := self._limits.copy(), best.copy())
+        """Return filters against the attribute values that have reached their cap among the candidates `best`."""
+        remaining = self._limits.copy()
+        keep_within_caps(self._places, remaining, best.copy())  # counts `remaining` down
+
         unset = np.empty(0)
         filters = []
         for number, name in enumerate(self._names):
-            if len(full := self._values[(left == 0) & (self._values >> IDENTITY_BITS == number)]):
+            is_of_attribute = (self._values >> IDENTITY_BITS) == number
+            full = self._values[is_of_attribute & (remaining == 0)]
+            if len(full):
                 none_of = np.sort(full & IDENTITY_MASK).astype(np.float64)
                 filters.append(AttributeFilter(name, unset, none_of, unset, unset))
         return filters
@@ -116,36 +126,53 @@ def select_items(
     wanted = search.slate
     if wanted is None or not len(allowed):
         return SelectedItems(caps.within_caps(allowed)[: search.k])
+
     scores = shortlist.scores
     deviations = search.policy_deviations(shortlist)
     if trial_share is None:
         trial_share = _TRIAL_SHARE * (search.payoff.trial_factor if search.payoff else 1)
     if search.caps:
-        bounds = scores if deviations is None else scores + deviations
-        allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]
+        # Caps keep the earlier candidates, so the most promising ones must come first.
+        upper_bounds = scores if deviations is None else scores + deviations
+        allowed = allowed[np.argsort(-upper_bounds[allowed], kind="stable")]
+
     trials, chances = _draw_exploration_items(shortlist, caps, allowed, search, trial_share)
     for trial in trials.tolist():
         allowed = allowed[allowed != trial]
     if search.caps:
         allowed = caps.within_caps(np.append(trials, allowed))[len(trials) :]
+
     slate = _NO_SLATE
-    if len(allowed) and (places := search.k - len(trials)):
+    places = search.k - len(trials)
+    if len(allowed) and places:
         wanted = SlateRequest(Explore(wanted.explore.policy, places), *wanted[1:])
-        own = None if deviations is None else deviations[allowed]
-        slate = choose_slate(wanted, scores[allowed], own, are_logits=shortlist.are_logits)
+        allowed_deviations = None if deviations is None else deviations[allowed]
+        slate = choose_slate(
+            wanted, scores[allowed], allowed_deviations, are_logits=shortlist.are_logits
+        )
     if not len(trials):
+        # The returned slate refers to the selected items, not to the shortlist.
         best = allowed[slate.candidates]
-        chosen = slate.scores, slate.propensities, slate.greedy, slate.greedy_scores
-        return SelectedItems(best, Slate(np.arange(len(best)), *chosen, slate.is_random))
+        slate = Slate(
+            np.arange(len(best)),
+            slate.scores,
+            slate.propensities,
+            slate.greedy,
+            slate.greedy_scores,
+            slate.is_random,
+        )
+        return SelectedItems(best, slate)
+
     best = np.concatenate([allowed[slate.candidates], trials])
-    drawn = scores[trials]
-    drawn = 0.5 + 0.5 * np.tanh(0.5 * drawn) if shortlist.are_logits else drawn
+    trial_scores = scores[trials]
+    if shortlist.are_logits:
+        trial_scores = 0.5 + 0.5 * np.tanh(0.5 * trial_scores)  # the sigmoid
     slate = Slate(
         candidates=np.arange(len(best)),
-        scores=np.concatenate([slate.scores, drawn]),
+        scores=np.concatenate([slate.scores, trial_scores]),
         propensities=np.concatenate([slate.propensities, chances]),
         greedy=np.concatenate([slate.greedy, np.zeros(len(trials), np.bool_)]),
-        greedy_scores=np.concatenate([slate.greedy_scores, drawn]),
+        greedy_scores=np.concatenate([slate.greedy_scores, trial_scores]),
         is_random=slate.is_random,
     )
     return SelectedItems(best, slate, len(trials))
@@ -164,16 +191,17 @@ def _draw_exploration_items(
     count = min(int(places + xxh3_64_intdigest(key) / 2**64), search.k)
     if not count:
         return _NONE, []
+
+    # If the scores are no logits, all items get the same odds.
     logits = shortlist.scores[waiting].astype(np.float64) * shortlist.are_logits
-    odds: F64 = np.exp(np.maximum(logits - logits.max(), -20))
+    odds: F64 = np.exp(np.maximum(logits - logits.max(), _LOWEST_LOG_ODDS))
     drawn = []
     chances = []
     for number in range(1, 1 + count):
         sums = odds.cumsum()
-        at = int(
-            sums.searchsorted(sums[-1] * (xxh3_64_intdigest(key, number) >> 12) / 2**52, "right")
-        )
-        drawn.append(at)
-        chances.append(odds[at] / sums[-1])
-        odds[at] = 0
+        uniform = (xxh3_64_intdigest(key, number) >> 12) / 2**52  # 52 random bits, in [0, 1)
+        index = int(sums.searchsorted(sums[-1] * uniform, "right"))
+        drawn.append(index)
+        chances.append(odds[index] / sums[-1])
+        odds[index] = 0
     return waiting[drawn], chances

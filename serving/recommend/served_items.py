@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.catalog import CatalogItems
 
 # A page of IDs fits into gRPC's default message size, even with four bytes for each character.
-_PAGE_ITEMS, _PAGE_CHARACTERS = 50_000, 900_000
+_PAGE_ITEMS = 50_000
+_PAGE_CHARACTERS = 900_000
 
 
 def available_mask(predictor: Predictor, feature: Feature, fids: U64, in_model: Bool) -> Bool:
@@ -46,8 +47,12 @@ def available_mask(predictor: Predictor, feature: Feature, fids: U64, in_model: 
     """
     keys = Cause.UNAVAILABLE.keys(fids_to_values(fids))
     is_unavailable, listed_us = predictor.withdrawals.current.look_up(keys)
+
     mask = in_model.copy()
-    if len(rows := np.flatnonzero((listed_us >= 0) & (is_unavailable == in_model))):
+    is_contradicted = (listed_us >= 0) & (is_unavailable == in_model)
+    rows = np.flatnonzero(is_contradicted)
+    if len(rows):
+        # The lead is positive if the model's value is the newer one.
         lead_us = attribute_times_us(feature, fids[rows], predictor.pull) - listed_us[rows]
         mask[rows] = np.where(in_model[rows], lead_us > 0, lead_us < 0)
     return mask
@@ -85,11 +90,11 @@ class ServedItems:
         predictor = self._predictor
         spec = self._spec
         item = self._item
-        fids = filter_values(item, names, spec).astype(np.uint64) | slot_prefix(
-            item.name, item.slot
-        )
+        identities = filter_values(item, names, spec).astype(np.uint64)
+        fids = identities | slot_prefix(item.name, item.slot)
         batch = build_item_batch(predictor, fids, np.full(spec.dense_width, np.nan, np.float32))
         stored = extract_item_attributes(predictor, batch)
+
         is_withdrawn = predictor.withdrawals.current.contains(fids_to_values(fids))
         is_available = filter_mask(self.availability_filters, stored, ~is_withdrawn, fids)
         states = np.select(
@@ -97,6 +102,7 @@ class ServedItems:
             ["withdrawn", "unavailable", "available"],
             "unknown",
         )
+
         columns: dict[str, list[Any]] = {}
         for name, feature in filterable_features(spec).items():
             if isinstance(feature, FidFeature):
@@ -104,9 +110,9 @@ class ServedItems:
             elif name in stored:
                 pairs = zip(stored[name].tolist(), stored[rounding_error_key(name)], strict=True)
                 columns[feature.columns[0]] = [
-                    None if np.isnan(number) else int(number) + int(rest) if rest else number
-                    for number, rest in pairs
+                    _exact_number(number, error) for number, error in pairs
                 ]
+
         records = (
             {key: values[row] for key, values in columns.items()} for row in range(len(fids))
         )
@@ -117,12 +123,14 @@ class ServedItems:
 
     def list_page(self, catalog: CatalogItems, page: str) -> pb.GetItemsResponse:
         """Return the IDs of the catalog's items that follow a page token. Raises BadRequestError."""
+        # Pages are in the order of the items' identities, and a token holds the last one of its page.
         after = decode_page_token(page, 1).max(initial=-1)
         fids = catalog.fids[catalog.is_there & (fids_to_values(catalog.fids) > after)]
         remaining = len(fids)
         if remaining > _PAGE_ITEMS:
             fids = np.partition(fids, _PAGE_ITEMS)[:_PAGE_ITEMS]
         fids.sort()
+
         names = self._stored_names(self._item, fids)
         count = int(np.searchsorted(np.cumsum([*map(len, names)]), _PAGE_CHARACTERS))
         token = (
@@ -144,3 +152,10 @@ class ServedItems:
 
     def _stored_names(self, _: FidFeature, fids: U64) -> list[str]:
         return decode_names(fids, partial(read_rows, self._predictor.weights))[0]
+
+
+def _exact_number(number: float, rounding_error: float) -> int | float | None:
+    """Return a stored number, which is None if unknown, and an integer if float64 has rounded it."""
+    if np.isnan(number):
+        return None
+    return int(number) + int(rounding_error) if rounding_error else number

@@ -29,7 +29,7 @@ DEFAULT_K = 10
 
 @dataclass(slots=True)
 class Search:
-    """A validated request, and what its selection has found so far.
+    """A validated request, and the state of its selection.
 
     excluded: The identities of the items that the request excludes, including those of earlier pages.
     slate: The settings for choosing by a policy, or None if the best k are returned.
@@ -68,7 +68,7 @@ class Shortlist(ABC):
     """The ranked candidates of a request.
 
     fids: Their feature IDs. allowed: The indices of those that may be shown, best first if no policy chooses.
-    scores, are_logits, deviations: What a policy chooses by. The scores include the demotion of ignored items.
+    scores, are_logits, deviations: The inputs of a policy. The scores include the demotion of ignored items.
     outcomes, on_trial: With selection rules, the candidates' views and clicks, and a mask of those on trial.
     """
 
@@ -122,11 +122,12 @@ class Retriever(ABC):
         self, request: pb.RecommendRequest, k: int, random_share: float | None
     ) -> Explore | None:
         """Return how a request explores, or None if it gets the best k. Raises BadRequestError."""
-        named = request.explore if request.HasField("explore") else None
+        requested = request.explore if request.HasField("explore") else None
         default = self.default_policy
-        if request.similar_to or (named is None and default is None and random_share is None):
+        has_policy = requested is not None or default is not None or random_share is not None
+        if request.similar_to or not has_policy:
             return None
-        return decode_exploration(named, k, default or BEST_FIRST)
+        return decode_exploration(requested, k, default or BEST_FIRST)
 
     def before_request(self) -> None:
         """Load the catalog for a caller that has no thread to maintain it."""

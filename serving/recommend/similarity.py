@@ -25,10 +25,10 @@ def item_embeddings(catalog: ItemCatalog, fids: U64) -> F32:
     """Return the embeddings of items as float32[n, dim], with zeros for those that are not in the catalog."""
     places = catalog.indices_of(fids)
     items = catalog.items  # read second, so that it includes all of these places
-    found = np.zeros((len(fids), items.tiles.shape[1] - 1), np.float32)
+    embeddings = np.zeros((len(fids), items.tiles.shape[1] - 1), np.float32)
     is_there = (places >= 0) & (places < len(items.fids))
-    found[is_there] = items.factors(places[is_there])[:, 1:]
-    return found
+    embeddings[is_there] = items.factors(places[is_there])[:, 1:]
+    return embeddings
 
 
 def sum_unit_vectors(embeddings: F32) -> F32:
@@ -39,7 +39,7 @@ def sum_unit_vectors(embeddings: F32) -> F32:
 
 def nearest_items(items: CatalogItems, direction: F32, k: int, allowed: Bool) -> I64:
     """Return the catalog indexes of the k allowed items with the highest cosine similarity, best first."""
-    embeddings = items.tiles[:, 1:]
+    embeddings = items.tiles[:, 1:]  # [tiles, dim, items of a tile]
     lengths = np.sqrt(np.einsum("tdi,tdi->ti", embeddings, embeddings))
     places = np.flatnonzero(allowed)
     distances = -((direction @ embeddings) / np.maximum(lengths, _TINY)).reshape(-1)[places]
@@ -67,13 +67,16 @@ def personalized_reasons(
     embeddings = item_embeddings(catalog, shown)
     is_personal = embeddings @ user_vector > _LEAST_LIFT
     reasons = ["for you" if personal else POPULAR for personal in is_personal.tolist()]
+
     if len(history) and len(shown):
         products = embeddings @ item_embeddings(catalog, history).T
-        follow = np.flatnonzero(is_personal & (products.max(axis=1) > 0))
-        for at, name in zip(follow, names(history[products.argmax(axis=1)[follow]]), strict=True):
-            reasons[at] = f"after {name}" if name else reasons[at]
-        for at in np.flatnonzero(np.isin(shown, history)):
-            reasons[at] = "seen before"
+        related = np.flatnonzero(is_personal & (products.max(axis=1) > 0))
+        causes = history[products.argmax(axis=1)[related]]
+        for index, name in zip(related, names(causes), strict=True):
+            if name:
+                reasons[index] = f"after {name}"
+        for index in np.flatnonzero(np.isin(shown, history)):
+            reasons[index] = "seen before"
     return reasons
 
 

@@ -66,10 +66,13 @@ class FilteredItems:
     def item_factors(self, fids: U64) -> ItemFactors:
         """Return the items' attributes, and a popularity that keeps its order while an item has no events."""
         rows = as_float64(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
-        scores = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
-        factors = [(scores * _TINY).astype(np.float32)[:, None]]
+        # The count decays from the item's latest event on. So up to a term that all items share, the
+        # logarithm of its value at any later time is log2(count) + latest / half-life.
+        popularity = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
+        factors = [(popularity * _TINY).astype(np.float32)[:, None]]
         if self._vectors is not None:
             factors += self._vectors.vectors(fids_to_values(fids), self._predictor.pull)
+
         values = self._reader.read(fids_to_values(fids), self._predictor.pull)
         attributes = self.attributes(self._names, fids, values, np.arange(len(fids)))
         return ItemFactors(np.hstack(factors), attributes)
@@ -100,7 +103,7 @@ class FilteredItems:
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
         items = self.keeper.searchable_items()
-        items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))
+        items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))  # only the bias
         allowed = filter_mask(filters, items.attributes, items.is_there)
         return fids_to_values(items.fids[items.top_k(np.empty(0, np.float32), count, allowed)])
 
@@ -110,19 +113,25 @@ class FilteredItems:
         """Return some attributes as factors.extract_item_attributes() does. `places` has the items' indices in `stored`."""
         attributes = {}
         categorical = self._reader.attributes
-        for at, attribute in enumerate(categorical):
+        for index, attribute in enumerate(categorical):
             if attribute.name in names:
-                offsets = stored.offsets[at * (len(stored.offsets) - 1) // len(categorical) :]
+                # `stored` has the lists of all items for one attribute, then for the next.
+                first_list = index * (len(stored.offsets) - 1) // len(categorical)
+                offsets = stored.offsets[first_list:]
                 width = np.diff(offsets)[places].max(initial=1) if attribute.has_many else 1
                 values = np.full((len(places), width), NO_VALUE)
                 values[:, 0] = MISSING_IDENTITY
                 write_padded(stored.values, offsets, places, values)
                 attributes[attribute.name] = values if attribute.has_many else values.ravel()
+
         for enricher in self._numbers:
             for feature in enricher.filtered:
                 if feature.name in names:
-                    nothing = np.empty((len(fids), 0), np.float32), np.zeros(len(fids), np.int64)
-                    batch = Batch(len(fids), {self.item.name: FidColumn(fids)}, *nothing)
+                    no_numbers = np.empty((len(fids), 0), np.float32)
+                    times_us = np.zeros(len(fids), np.int64)
+                    batch = Batch(
+                        len(fids), {self.item.name: FidColumn(fids)}, no_numbers, times_us
+                    )
                     numbers = enricher.stored_exact_values(feature, batch, self._predictor.pull)
                     attributes[feature.name] = numbers.real
                     attributes[rounding_error_key(feature.name)] = numbers.imag

@@ -11,7 +11,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import ModelOptionsError
 from trilith.model.model import ModuleCore
 from trilith.model.pipeline import Pipeline
-from trilith.serving.predict.predictor import non_finite_error
+from trilith.serving.predict.failures import non_finite_error
 from trilith.serving.recommend.factors import Factoriser, unknown_columns
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class TowerFactoriser(Factoriser):
         self._query_tower = query
         self._item_tower = item
         self.dim = item.size
-        self._stranger = unknown_columns(predictor.spec, 1)
+        self._unknown_columns = unknown_columns(predictor.spec, 1)
 
     def user_vectors(self, contexts: Batch) -> F32:
         return self._vectors(self._query_tower, contexts)
@@ -59,7 +59,7 @@ class TowerFactoriser(Factoriser):
     def query_and_baseline(self, context: Batch) -> tuple[F32, F32]:
         columns = {
             name: FidColumn.concatenate([context.columns[name], unknown])
-            for name, unknown in self._stranger.items()
+            for name, unknown in self._unknown_columns.items()
         }
         dense = np.vstack([context.dense, self._unknown_inputs])
         both = Batch(2, columns, dense, context.event_ts_us.repeat(2))
@@ -69,6 +69,7 @@ class TowerFactoriser(Factoriser):
         return query, np.nan_to_num(baseline)
 
     def _factors(self, batch: Batch) -> F32:
+        """Return the items' vectors, each after a bias of 0."""
         return np.insert(self._vectors(self._item_tower, batch), 0, 0, axis=1)
 
     def _vectors(self, tower: Tower, batch: Batch) -> F32:

@@ -26,7 +26,8 @@ from trilith.serving.predict.given_histories import (
     user_history_features,
 )
 from trilith.serving.predict.query import read_query
-from trilith.serving.recommend.embedded import _SPARE, EmbeddingRetriever, _Shortlist
+from trilith.serving.recommend.embedded import _SPARE, EmbeddingRetriever
+from trilith.serving.recommend.embedded_shortlist import EmbeddedShortlist
 from trilith.serving.recommend.factors import Factoriser
 from trilith.serving.recommend.filters import filter_mask
 from trilith.serving.recommend.keeper import read_rows
@@ -201,7 +202,7 @@ class ReferenceRetriever(EmbeddingRetriever):
         return column_fids(self._prefix, pa.array([*names], pa.string()), self._spec.missing)
 
 
-class _NamedShortlist(_Shortlist):
+class _NamedShortlist(EmbeddedShortlist):
     """The items of a search as the candidates of a query. Without any item, the query is the context alone."""
 
     def __init__(

@@ -15,13 +15,13 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict.query import build_query_rules
-from trilith.serving.recommend import embedded
+from trilith.serving.recommend import embedded_shortlist
 from trilith.serving.recommend.messages import Between, Not, build_recommend_request
 from trilith.serving.recommend.recommender import build_recommender
 from trilith.serving.recommend.request_rules import parse_context_query
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
-from trilith.serving.server.impressions import _LoggedResponse, build_impressions
+from trilith.serving.server.impression_records import LoggedResponse, build_impressions
 from trilith.serving.server.metrics import ServingMetrics
 from trilith.serving.server.router import ModelRouter
 
@@ -145,7 +145,7 @@ def random_request(rng, page):
 def impressions(responses):
     """Return the logged values by request, item and column."""
     logged = [
-        _LoggedResponse(
+        LoggedResponse(
             request.request_id,
             top.query,
             top.prediction,
@@ -234,13 +234,13 @@ def test_usual_request_needs_no_arrow_and_skips_an_item_that_has_just_lost_its_n
     request = build_recommend_request(context, 3, None, [5], session=[4])
     given = recommender, parse_context_query, request, build_query_rules(spec, 100, None)
     lost, *others = respond(*given).items
-    decode = embedded.decode_names
+    decode = embedded_shortlist.decode_names
 
     def without_lost(fids, read):
         names = decode(fids, read)[0]
         return names, [name != lost for name in names]
 
-    monkeypatch.setattr(embedded, "decode_names", without_lost)
+    monkeypatch.setattr(embedded_shortlist, "decode_names", without_lost)
     assert respond(*given).items[:-1] == others
 
 
