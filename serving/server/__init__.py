@@ -1,6 +1,6 @@
 """The Predict service over gRPC and HTTP.
 
-Interface: `server.PredictServer`, `handlers.ModelHandlers`, `served_models`, `impressions` and `metrics`.
+Interface: `server.PredictServer`, `handlers.ModelHandlers`, `served_models`, `impressions`, `impression_columns` and `metrics`.
 """
 
 from typing import TYPE_CHECKING

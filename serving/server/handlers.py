@@ -51,7 +51,8 @@ if TYPE_CHECKING:
     from trilith.serving.predict.query import Query
     from trilith.serving.replica.replica import Replica
     from trilith.serving.server.caller import Caller
-    from trilith.serving.server.impressions import ImpressionLog, LoggedQuery
+    from trilith.serving.server.impression_records import LoggedQuery
+    from trilith.serving.server.impressions import ImpressionLog
     from trilith.serving.server.metrics import ServingMetrics
 
     ComputeLock = threading.Lock | threading.BoundedSemaphore
@@ -59,15 +60,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _Response = TypeVar("_Response")
-_Given = TypeVarTuple("_Given")
+_Arguments = TypeVarTuple("_Arguments")
 
 # The longest time that a request without a deadline waits for the compute lock.
 _LONGEST_WAIT_S = 60.0
 # How long a request waits for the item catalog to load before the client must try another server.
 _LOADING_S = 0.25
+# How long start() waits for the item catalog.
 _LONGEST_LOAD_S = 600.0
 # A Recommend request takes milliseconds if it returns and scans at most this many items.
-_BRIEF_K, _BRIEF_SCAN = 100, 100_000
+_BRIEF_K = 100
+_BRIEF_SCAN = 100_000
 
 # The limit on running plus waiting explanations, each of which occupies a thread.
 MOST_EXPLANATIONS = 64
@@ -93,8 +96,12 @@ class ModelHandlers:
         recommend: RecommendSettings | None = None,
         random_share: float | None = None,
     ) -> None:
-        """Create the handlers. new_id: Generates incident and request IDs. impressions: Logs shown items.
-        lock: A compute lock shared with the server's other models. recommend: Retrieval settings.
+        """Create the handlers.
+
+        new_id: Generates incident and request IDs.
+        impressions: Logs the shown items.
+        lock: A compute lock shared with the server's other models.
+        recommend: The settings of retrieval.
         random_share: See ServingConfig.
         """
         self._predictor = predictor
@@ -110,6 +117,7 @@ class ModelHandlers:
         self._new_id = new_id
         self._random_share = random_share
         self._impressions = impressions
+
         # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
         # gives lower latency.
         self.compute_lock: ComputeLock = lock or (
@@ -122,11 +130,13 @@ class ModelHandlers:
             and predictor.weights is predictor.replica
             and not predictor.spec.computed
         )
+
         self._served_names = repr(predictor.name)
         # The other served models that fill in features which this model lacks.
         self._other_models: list[ModelHandlers] = []
         self._has_warned = False
         self._response_counter: Counter | None = None  # not counted while there is only one model
+
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explain_lock = threading.Lock()
         self._explain_permits = threading.BoundedSemaphore(MOST_EXPLANATIONS)
@@ -164,21 +174,25 @@ class ModelHandlers:
 
     def register_models(self, models: Collection[ModelHandlers]) -> None:
         """Register all models on this server, so that a request may include any model's input columns."""
-        columns = {name for model in models for name in (*model._rules.fields, *model._rules.also)}  # noqa: SLF001  # of this class
-        histories = frozenset(name for model in models for name in model._rules.histories)  # noqa: SLF001
-        also = frozenset(columns - self._rules.fields.keys())
-        self._rules = replace(self._rules, also=also, histories=histories - also)
+        all_rules = [model._rules for model in models]  # noqa: SLF001  # of this class
+        columns = {name for rules in all_rules for name in (*rules.fields, *rules.also)}
+        histories = frozenset(name for rules in all_rules for name in rules.histories)
+        extra_columns = frozenset(columns - self._rules.fields.keys())
+        self._rules = replace(self._rules, also=extra_columns, histories=histories - extra_columns)
         if self._fast_path is not None:
-            inputs = (field for model in models for field in model._rules.fields.values())  # noqa: SLF001
+            inputs = (field for rules in all_rules for field in rules.fields.values())
             self._fast_path.accept_columns(inputs)
+
         self._served_names = ", ".join(repr(model.name) for model in models)
         self._response_counter = (
             self._metrics.answers.labels(self.name) if len(models) > 1 else None
         )
+
         logged = self._logged_feature_names()
         others = []
         for model in models:
-            if not (names := model._logged_feature_names()) <= logged:  # noqa: SLF001
+            names = model._logged_feature_names()  # noqa: SLF001
+            if not names.issubset(logged):
                 logged |= names
                 others.append(model)
         self._other_models = others
@@ -187,7 +201,11 @@ class ModelHandlers:
         """Return the names of the stateful features that this model logs."""
         if self.recommender is not None and not self.recommender.retriever.logs_features:
             return set()
-        return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
+        return {
+            feature.name
+            for enricher in self._predictor.spec.enrichers
+            for feature in enricher.features
+        }
 
     def _other_model_features(self, query: LoggedQuery) -> Iterator[ServedFeatures]:
         """Yield the features that other models would have filled in, because they train on the impressions too."""
@@ -209,13 +227,14 @@ class ModelHandlers:
             query = query.to_query()
         if not isinstance(query, WireRequest):
             return predictor.build_batch(ensure_fields(query, predictor.fields))
-        own = self.decode(query.body)
+
+        request = self.decode(query.body)
         time_us = query.event_ts_us or 0
-        if self._fast_path is not None and isinstance(own, WireRequest):
-            features = self._fast_path.extract_features(own, time_us)
+        if self._fast_path is not None and isinstance(request, WireRequest):
+            features = self._fast_path.extract_features(request, time_us)
             if features is not None:
                 return predictor.enrich_batch(features.to_batch())
-        return predictor.build_batch(self._parse_query(own, time_us))
+        return predictor.build_batch(self._parse_query(request, time_us))
 
     def warm_up_model(self, *, once: bool = False) -> None:
         """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
@@ -228,8 +247,10 @@ class ModelHandlers:
         wanted = SlateRequest(Explore(predictor.default_policy), "")
         if once and self._warm_up_fast_path(predictor, bodies[:1], wanted):
             return
+
         predictor.warm_up_model()
         self._warm_up_fast_path(predictor, bodies[:-1], wanted)
+        # The last request is large, so it skips the layers.
         with predictor.without_layers() as cheap:
             self._warm_up_fast_path(cheap, bodies[-1:], None)
         if self.recommender is not None:
@@ -276,11 +297,8 @@ class ModelHandlers:
         """Return whether a request cannot wait for the catalog, and takes about as long as any other."""
         if self.recommender is None:
             return True
-        if (
-            not self.recommender.is_loaded
-            or request.max_per
-            or max(request.k, request.explore.places) > _BRIEF_K
-        ):
+        is_large = max(request.k, request.explore.places) > _BRIEF_K
+        if not self.recommender.is_loaded or request.max_per or is_large:
             return False
         may_scan = request.where or request.similar_to
         return not may_scan or len(self.recommender.keeper.catalog) <= _BRIEF_SCAN
@@ -305,31 +323,36 @@ class ModelHandlers:
     ) -> bytes:
         request_id = request.request_id
         self._check_can_predict(request.model)
+
         self._acquire_compute_lock(request.model, caller, self.compute_lock)
         try:
             is_set = isinstance(request, WireRequest) or request.HasField("explore")
-            named = request.explore if is_set else None
+            explore_message = request.explore if is_set else None
             wanted = None
-            if request.places or named is not None:
+            if request.places or explore_message is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
                 request_id = request_id or self._new_id()
-                explore = decode_exploration(named, request.places, self._predictor.default_policy)
+                explore = decode_exploration(
+                    explore_message, request.places, self._predictor.default_policy
+                )
                 wanted = SlateRequest(explore, request_id, self._random_share)
+
             now_us = self._clock.now_us()
             features = self._extract_features(request, now_us)
             query: Query | WireRequest
             if features is not None and isinstance(request, WireRequest):
                 query = request
-                found = self._predictor.predict_from_features(features, wanted)
+                prediction = self._predictor.predict_from_features(features, wanted)
             else:
                 query = self._parse_query(request, now_us)
-                found = self._predictor.predict(query, wanted)
+                prediction = self._predictor.predict(query, wanted)
+
             if self._impressions is not None and not request.dry_run:
                 if isinstance(query, WireRequest):
                     query = query.for_log(now_us)
                 request_id = self._impressions.enqueue(
                     query,
-                    found,
+                    prediction,
                     request_id,
                     caller,
                     will_report=request.will_report,
@@ -338,11 +361,12 @@ class ModelHandlers:
                 )
         finally:
             self.compute_lock.release()
+
         if not request.dry_run:
-            self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
+            self._metrics.observe_prediction(len(prediction.probabilities), prediction.unknown_fids)
             if self._response_counter is not None:
                 self._response_counter.inc()
-        return self._response_writer(found, request_id)
+        return self._response_writer(prediction, request_id)
 
     def _extract_features(
         self, request: WireRequest | pb.PredictRequest, now_us: int
@@ -368,6 +392,7 @@ class ModelHandlers:
             )
         if not self.recommender.is_loaded:
             self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+
         self._acquire_compute_lock("", caller, self.compute_lock)
         try:
             best = self.recommender.recommend(
@@ -375,6 +400,7 @@ class ModelHandlers:
             )
         finally:
             self.compute_lock.release()
+
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items and not request.dry_run:
             request_id = self._impressions.enqueue(
@@ -391,6 +417,7 @@ class ModelHandlers:
             )
         if self._response_counter is not None and not request.dry_run:
             self._response_counter.inc()
+
         response = pb.RecommendResponse(
             items=best.items, among=best.among, reasons=best.reasons, next_page=best.next_page
         )
@@ -403,16 +430,17 @@ class ModelHandlers:
             raise ExplainBusyError(
                 "too many Explain requests are in flight on this server; try again shortly"
             )
+
         try:
             self._acquire_compute_lock(request.model, caller, self._explain_lock)
             try:
                 query = self._parse_query(request, self._clock.now_us())
-                found = self._predictor.explain(query, request.label)
+                explained = self._predictor.explain(query, request.label)
             finally:
                 self._explain_lock.release()
         finally:
             self._explain_permits.release()
-        return encode_explanation(found, request.request_id)
+        return encode_explanation(explained, request.request_id)
 
     def _acquire_compute_lock(self, model: str, caller: Caller, lock: ComputeLock) -> None:
         """Check the requested model name and acquire the compute lock, which the caller must release."""
@@ -454,13 +482,13 @@ class ModelHandlers:
             raise WrongModelError(requested, self._served_names)
 
     def _run_with_metrics(
-        self, method: str, work: Callable[[*_Given], _Response], *given: *_Given
+        self, method: str, handler: Callable[[*_Arguments], _Response], *arguments: *_Arguments
     ) -> _Response:
         """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
-        began = self._clock.monotonic_s()
+        start_s = self._clock.monotonic_s()
         code = "OK"
         try:
-            return work(*given)
+            return handler(*arguments)
         except Exception as error:
             code = error.code if isinstance(error, ServingError) else ServingError.code
             if code != ServingError.code:
@@ -469,7 +497,7 @@ class ModelHandlers:
             logger.exception("%s failed, incident %s", method, incident)
             raise IncidentError(incident) from error
         finally:
-            self._metrics.observe_call(method, code, self._clock.monotonic_s() - began)
+            self._metrics.observe_call(method, code, self._clock.monotonic_s() - start_s)
 
 
 def _feature_message(field: InputField) -> pb.Feature:

@@ -43,8 +43,8 @@ def build_http_service(
     decode = PredictDecoder(config.max_candidates)
 
     def predict(call: HttpCall) -> plain.PredictResponse:
-        model, read = router.decode(decode(call.body).SerializeToString(deterministic=True))
-        response = pb.PredictResponse.FromString(model.predict(read, call))
+        model, request = router.decode(decode(call.body).SerializeToString(deterministic=True))
+        response = pb.PredictResponse.FromString(model.predict(request, call))
         return plain.PredictResponse(**_prediction_json(response))
 
     def recommend(decoder: msgspec.json.Decoder[Any], call: HttpCall) -> plain.RecommendResponse:
@@ -118,10 +118,16 @@ def build_http_service(
             },
         ),
     )
-    limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
-    idle_s = config.http_idle_timeout_s
     return HttpService(
-        "predict", endpoints, *limits, tokens, rejected, idle_s=idle_s, origins=config.origins
+        "predict",
+        endpoints,
+        config.threads,
+        config.max_concurrent_requests,
+        config.max_message_bytes,
+        tokens,
+        rejected,
+        idle_s=config.http_idle_timeout_s,
+        origins=config.origins,
     )
 
 
@@ -143,14 +149,23 @@ def _to_recommend_proto(
     where = as_mapping(requested.where)
     max_per = as_mapping(requested.max_per)
     check_column_count(len(context) + len(where) + len(max_per))
-    given = context, requested.k, None, requested.exclude
-    build = partial(build_recommend_request, *given, max_per=max_per, page=requested.page)
+
+    build = partial(
+        build_recommend_request,
+        context,
+        requested.k,
+        None,
+        requested.exclude,
+        max_per=max_per,
+        page=requested.page,
+    )
     if isinstance(requested, plain.SimilarRequest):
         request = build()
         request.similar_to.extend(encode_similar_to(requested.similar_to))
     else:
         request = build(session=requested.session, guest=requested.guest)
         request.include_had = requested.include_had
+
     for name, wanted in where.items():
         condition = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
         message = request.where.add(
@@ -159,6 +174,7 @@ def _to_recommend_proto(
             none_of=values_to_strings(name, condition.none_of),
         )
         set_filter_bounds(message, condition.at_least, condition.at_most)
+
     copy_common_fields(request, requested)
     return request
 

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 _PREDICT = msgspec.json.Decoder(plain.PredictRequest)
 # Limits on the decoders that are kept.
-_MOST_LAYOUTS, _MOST_NAME_CHARACTERS = 16, 1 << 16
+_MOST_LAYOUTS = 16
+_MOST_NAME_CHARACTERS = 1 << 16
 
 
 class PredictDecoder:
@@ -51,18 +52,20 @@ class PredictDecoder:
         """Decode a body whose candidates have the expected layout, or return None."""
         if (expected := self._expected) is None:
             return None
+
         layout, decoder = expected
         try:
             check_container_count(body)
             requested = decoder.decode(body)
-            context, candidates = as_mapping(requested.context), requested.candidates
+            context = as_mapping(requested.context)
+            candidates = requested.candidates
             validate_candidate_count(len(candidates), self._max_candidates)
             check_column_count(len(context) + len(layout))
             columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
             if request := columnar_request(context, zip(layout, columns, strict=True)):
                 return requested, request
         except BadRequestError:
-            raise
+            raise  # it is also a ValueError
         except (msgspec.DecodeError, ValueError, RecursionError):
             return None
         return None
@@ -74,14 +77,16 @@ class PredictDecoder:
         # Check the size first, because building an oversized message could take seconds.
         validate_candidate_count(len(candidates), self._max_candidates)
         check_column_count(len(context) + max(map(len, candidates)))
+
         first: Any = candidates[0]
         if first and set(map(len, candidates)) == {len(first)}:
-            with suppress(KeyError):
+            with suppress(KeyError):  # the candidates have different features
                 columns = {name: [*map(itemgetter(name), candidates)] for name in sorted(first)}
                 layout = tuple((name, _common_type(values)) for name, values in columns.items())
                 if request := columnar_request(context, zip(layout, columns.values(), strict=True)):
                     self._remember_layout(layout)
                     return requested, request
+
         self._expected = None  # further requests of this kind would be decoded twice
         return requested, row_wise_request(context, [*map(as_mapping, candidates)])
 
@@ -104,8 +109,8 @@ def _common_type(values: list[Any]) -> type:
 def _layout_decoder(layout: _Layout) -> msgspec.json.Decoder[Any]:
     """Return a decoder of the requests whose candidates all have exactly these features."""
     fields: list[Any] = [
-        (f"f{at}", kind if kind in TRUSTED_TYPES else Any, msgspec.field(name=name))
-        for at, (name, kind) in enumerate(layout)
+        (f"f{index}", kind if kind in TRUSTED_TYPES else Any, msgspec.field(name=name))
+        for index, (name, kind) in enumerate(layout)
     ]
     candidate: Any = msgspec.defstruct("Candidate", fields, forbid_unknown_fields=True, gc=False)
     request = msgspec.defstruct(
@@ -114,9 +119,9 @@ def _layout_decoder(layout: _Layout) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(request)
 
 
-def as_mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
+def as_mapping(members: dict[str, Any] | list[None]) -> dict[str, Any]:
     """Return the features of a JSON object, which PHP writes as [] if it is empty."""
-    return given if isinstance(given, dict) else {}
+    return members if isinstance(members, dict) else {}
 
 
 def copy_common_fields(
@@ -125,12 +130,14 @@ def copy_common_fields(
 ) -> None:
     """Copy the fields that several kinds of request have. Raises BadRequestError."""
     if not isinstance(requested, plain.SimilarRequest) and requested.explore is not None:
-        given = msgspec.to_builtins(requested.explore)
-        explore = {name: value for name, value in given.items() if value is not None}
-        if len(explore) > 2:
+        members = msgspec.to_builtins(requested.explore)
+        explore = {name: value for name, value in members.items() if value is not None}
+        if len(explore) > 2:  # `places` and one policy
             raise BadRequestError("explore specifies several policies; send only one")
         request.explore.CopyFrom(pb.Explore(**explore))
-    request.model, request.will_report = requested.model, requested.will_report
+
+    request.model = requested.model
+    request.will_report = requested.will_report
     request.dry_run = requested.dry_run
     request.request_id = str(requested.request_id)
     request.ignore_unknown_features = requested.ignore_unknown_features

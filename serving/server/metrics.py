@@ -51,6 +51,7 @@ class ServingMetrics:
         self._calls: deque[tuple[str, str, float]] = deque()
         self._predictions: deque[tuple[int, Mapping[str, int]]] = deque()
         self.registry.register(self)  # first, so that it is collected before the others
+
         counter = partial(Counter, registry=self.registry)
         histogram = partial(Histogram, registry=self.registry)
         self._requests = counter(
@@ -67,6 +68,7 @@ class ServingMetrics:
         self._rejections: dict[tuple[str, StatusCode], Counter] = {}
         # The request counts at which the latency histogram was last read, and its samples.
         self._cached_latency: tuple[list[Sample], list[Sample]] = [], []
+
         self._candidates = histogram(
             "trilith_serving_candidates",
             "Number of candidates per successful request.",
@@ -82,6 +84,7 @@ class ServingMetrics:
             "Predictions served, by model. Counted only while the server has several models.",
             ("model",),
         )
+
         self.impressions = counter(
             WRITTEN, "Impressions that were written to the impression stream."
         )
@@ -99,6 +102,7 @@ class ServingMetrics:
             "trilith_serving_impressions_unconfirmed",
             "Impressions that were logged although the client never confirmed that it used the response.",
         )
+
         self._new_gauge(
             "staleness_seconds", "Age of the weights of the live model; NaN until ready."
         ).set_function(lambda: _none_to_nan(self.live.staleness_s()))
@@ -130,10 +134,10 @@ class ServingMetrics:
 
     def observe_rejection(self, method: str, code: StatusCode) -> None:
         """Record a request that was rejected before it started."""
-        known = self._rejections.get((method, code))
-        if known is None:
-            known = self._rejections[method, code] = self._requests.labels(method, code.name)
-        known.inc()
+        series = self._rejections.get((method, code))
+        if series is None:
+            series = self._rejections[method, code] = self._requests.labels(method, code.name)
+        series.inc()
 
     def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:
         """Record a prediction's numbers of candidates and unknown feature IDs."""
@@ -147,9 +151,10 @@ class ServingMetrics:
     def request_counts(self) -> RequestCounts:
         self._flush_measurements()
         calls = _collect_samples(self._requests)
-        (known, latencies) = self._cached_latency
-        if calls != known:  # the histogram is slow to read, and each heartbeat needs it
-            self._cached_latency = calls, (latencies := _collect_samples(self._latency))
+        cached_calls, latencies = self._cached_latency
+        if calls != cached_calls:  # the histogram is slow to read, and each heartbeat needs it
+            latencies = _collect_samples(self._latency)
+            self._cached_latency = calls, latencies
         logged = _collect_samples(
             self.impressions, self.impressions_unused, self._dropped_by_reason
         )
@@ -173,13 +178,14 @@ class ServingMetrics:
         with suppress(IndexError):
             while True:
                 method, code, seconds = self._calls.popleft()
-                known = self._by_outcome.get((method, code))
-                if known is None:
-                    known = self._requests.labels(method, code), self._latency.labels(method)
-                    self._by_outcome[method, code] = known
-                requests, latency = known
+                series = self._by_outcome.get((method, code))
+                if series is None:
+                    series = self._requests.labels(method, code), self._latency.labels(method)
+                    self._by_outcome[method, code] = series
+                requests, latency = series
                 latency.observe(seconds)
                 requests.inc()  # last, so that request_counts() notices every new latency
+
         with suppress(IndexError):
             while True:
                 candidates, unknown_fids = self._predictions.popleft()
@@ -193,7 +199,9 @@ class ServingMetrics:
 
 
 def _collect_samples(*metrics: Counter | Histogram) -> list[Sample]:
-    return [found for metric in metrics for family in metric.collect() for found in family.samples]
+    return [
+        sample for metric in metrics for family in metric.collect() for sample in family.samples
+    ]
 
 
 def _newest_event_ts_s(replica: Replica) -> float:

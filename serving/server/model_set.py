@@ -96,12 +96,14 @@ class ModelSet:
                 state.predictor.replica.forget(model.features, wanted.deletions)
             self._apply_pinned_checkpoint(state, wanted)
             followed[model.name] = state
+
         with self._lock:
             if self._awaited_until_s is None:
                 self._awaited_until_s = self._clock.monotonic_s() + _LIVE_FIRST_S
             self._desired_models = wanted
             self._followed = followed
             self._switch_to_ready_models()
+
         # Removed models get no new requests, but requests in flight can still read their rows.
         for name, state in before.items():
             if followed.get(name) is not state and state.replication is not None:
@@ -115,12 +117,13 @@ class ModelSet:
             wanted = self._desired_models
             live = self._split.live
             followed = self._followed.values()
-        answers = self._server.metrics.predictions_by_model()
-        statuses = [model_status(self._own, answers.get(self._own.name, 0))]
+
+        response_counts = self._server.metrics.predictions_by_model()
+        statuses = [model_status(self._own, response_counts.get(self._own.name, 0))]
         for model in followed:
             fault = model.fault or (None if model.replication is None else model.replication.fault)
             fault = model.predictor.replica.describe_fault(fault)
-            status = model_status(model.predictor, answers.get(model.predictor.name, 0))
+            status = model_status(model.predictor, response_counts.get(model.predictor.name, 0))
             # A model is ready only after its warm-up prediction.
             statuses.append(
                 replace(status, ready=status.ready and bool(model.answers), fault=fault)
@@ -137,6 +140,7 @@ class ModelSet:
     def _follow_model(self, model: FollowedModel, wanted: ServedModels) -> _FollowedModelState:
         if model.shares_replica:
             return self._share_own_replica(model)
+
         replica = build_replica(model.specs, self._clock, make_model=model.make_model)
         replica.forget(model.features, wanted.deletions)
         predictor = Predictor(
@@ -144,6 +148,7 @@ class ModelSet:
         )
         predictor.withdrawals = self._own.withdrawals
         followed = _FollowedModelState(model, predictor)
+
         try:
             location = open_location(model.store)
         except PsError as error:
@@ -175,16 +180,17 @@ class ModelSet:
 
     def _warm_up_and_serve(self, model: _FollowedModelState) -> None:
         """Warm up a model and start serving it. Runs in a thread of that model."""
-        answers = None
+        handlers = None
         try:
-            answers = self._server.prepare(model.predictor, model.wanted.recommend)
+            handlers = self._server.prepare(model.predictor, model.wanted.recommend)
         except Exception as error:
             logger.exception(
                 "model %s failed its warm-up prediction and will get no requests", model.wanted.name
             )
             model.fault = f"the model cannot predict: {error}"
+
         with self._lock:
-            model.answers = answers
+            model.answers = handlers
             self._switch_to_ready_models()
         self._on_change()
 

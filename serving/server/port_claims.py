@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# The most processes that can claim one port.
 _MOST_SHARING = 64
 
 
@@ -30,7 +31,7 @@ def reserve_ports(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
 
     `job` must be unique on this machine. The reservations last until `held` is closed.
     """
-    fixed = {key: address for key, address in config.ports.items() if address[1]}
+    fixed = {key: (host, port) for key, (host, port) in config.ports.items() if port}
     if not fixed or not IS_LINUX:
         return config
     with ExitStack() as claims:
@@ -46,9 +47,9 @@ def reserve_ports(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
 
 def claim_unused_port(host: str, port: int, claims: ExitStack) -> None:
     """Mark an unclaimed port as shared. Raises PortUnavailableError if it is already claimed."""
-    anybody = _socket_name("any", host, port)
+    shared_name = _socket_name("any", host, port)
     # If two processes race, only one gets the first number.
-    if _is_claimed(anybody) or not _bind_first_free(anybody, 1, claims):
+    if _is_claimed(shared_name) or not _bind_first_free(shared_name, 1, claims):
         raise _port_taken_error(host, port)
 
 
@@ -58,14 +59,15 @@ def claim_port_for_job(job: str, key: str, address: tuple[str, int], claims: Exi
     Raises PortUnavailableError if another job or program has the port.
     """
     host, port = address
-    own = _socket_name("own", job, key, port)
-    if not _is_claimed(own):
+    job_name = _socket_name("own", job, key, port)
+    if not _is_claimed(job_name):
         claim_unused_port(host, port, claims)
         if address not in STARTING:
+            # This raises if another program has the port.
             ReservedPort(host, port).release()
     elif not _bind_first_free(_socket_name("any", host, port), _MOST_SHARING, claims):
         raise _port_taken_error(host, port)
-    if not _bind_first_free(own, _MOST_SHARING, claims):
+    if not _bind_first_free(job_name, _MOST_SHARING, claims):
         raise _port_taken_error(host, port)
 
 

@@ -20,8 +20,10 @@ LATENCY_BUCKETS_S = (
 )
 OK = "OK"
 
-REQUESTS, LATENCY = "trilith_serving_requests", "trilith_serving_latency_seconds"
-WRITTEN, UNUSED = "trilith_serving_impressions", "trilith_serving_impressions_unused"
+REQUESTS = "trilith_serving_requests"
+LATENCY = "trilith_serving_latency_seconds"
+WRITTEN = "trilith_serving_impressions"
+UNUSED = "trilith_serving_impressions_unused"
 DROPPED = "trilith_serving_impressions_dropped_by_reason"
 DROP_REASONS = "queue full", "write failed", "too large", "invalid"
 QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
@@ -51,7 +53,7 @@ class RequestCounts:
         "serving_dropped_impressions",
         "Impressions that a replica could not write, by reason.",
         by="reason",
-        keys=DROP_REASONS,  # format_rate() misses the first value of a new series
+        keys=DROP_REASONS,  # Prometheus's rate() misses the first value of a new series
     )
 
     @property
@@ -68,8 +70,10 @@ class RequestCounts:
         by_code = {code: n - before.by_code.get(code, 0) for code, n in self.by_code.items()}
         earlier = before.by_latency or (0,) * len(self.by_latency)
         by_latency = tuple(n - m for n, m in zip(self.by_latency, earlier, strict=False))
-        if min((*by_code.values(), *by_latency), default=0) < 0:
+        has_restarted = min((*by_code.values(), *by_latency), default=0) < 0
+        if has_restarted:
             return self
+
         dropped = Counter(self.dropped_impressions) - Counter(before.dropped_impressions)
         return RequestCounts(
             by_code=by_code,
@@ -82,23 +86,26 @@ class RequestCounts:
 
     def percentile_s(self, percent: float) -> float | None:
         """Estimate a latency percentile from the buckets, or return None if there were no requests."""
-        upto = list(accumulate(self.by_latency))
-        if not upto or not upto[-1]:
+        cumulative = list(accumulate(self.by_latency))
+        if not cumulative or not cumulative[-1]:
             return None
-        wanted = upto[-1] * percent / 100
-        place = bisect_left(upto, wanted)
-        if place >= len(LATENCY_BUCKETS_S):
+
+        rank = cumulative[-1] * percent / 100
+        bucket = bisect_left(cumulative, rank)
+        if bucket >= len(LATENCY_BUCKETS_S):
             return LATENCY_BUCKETS_S[-1]
-        low = LATENCY_BUCKETS_S[place - 1] if place else 0.0
-        below = upto[place - 1] if place else 0
-        share = (wanted - below) / self.by_latency[place] if self.by_latency[place] else 1.0
-        return low + share * (LATENCY_BUCKETS_S[place] - low)
+
+        # Interpolate linearly within the bucket.
+        low = LATENCY_BUCKETS_S[bucket - 1] if bucket else 0.0
+        below = cumulative[bucket - 1] if bucket else 0
+        share = (rank - below) / self.by_latency[bucket] if self.by_latency[bucket] else 1.0
+        return low + share * (LATENCY_BUCKETS_S[bucket] - low)
 
 
 def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> RequestCounts:
     """Build RequestCounts from a server's Prometheus (name, labels, value) samples."""
     by_code: dict[str, int] = {}
-    upto: dict[float, int] = {}
+    cumulative: dict[float, int] = {}
     total_s = 0.0
     unused = 0
     written = 0
@@ -110,19 +117,21 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
             written += int(value)
         elif name == f"{DROPPED}_total":
             dropped[labels["reason"]] += int(value)
+
         if labels.get("method") not in ("Predict", "Recommend"):
             continue
         if name == f"{REQUESTS}_total":
             by_code[labels["code"]] = by_code.get(labels["code"], 0) + int(value)
         elif name == f"{LATENCY}_bucket":
             bound = float(labels["le"])
-            upto[bound] = upto.get(bound, 0) + int(value)
+            cumulative[bound] = cumulative.get(bound, 0) + int(value)
         elif name == f"{LATENCY}_sum":
             total_s += value
-    counts = [upto[bound] for bound in sorted(upto)]
+
+    counts = [cumulative[bound] for bound in sorted(cumulative)]
     return RequestCounts(
         by_code=by_code,
-        by_latency=tuple(here - below for below, here in pairwise([0, *counts])),
+        by_latency=tuple(count - below for below, count in pairwise([0, *counts])),
         total_s=total_s,
         unused_impressions=unused,
         written_impressions=written,

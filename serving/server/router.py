@@ -42,13 +42,13 @@ class _RoutingState(NamedTuple):
     def find(self, requested: str) -> ModelHandlers | None:
         """Find a model by name, fingerprint or alias, in that order. Return None unless exactly one matches."""
         models = self.by_name.values()
-        found = [model for model in models if model.name == requested]
-        found = found or [model for model in models if model.fingerprint == requested]
-        if not found and requested == LIVE:
-            found = [self.live]
-        if not found and requested == CANDIDATE:
-            found = [model for model in models if model is not self.live]
-        return found[0] if len(found) == 1 else None
+        matches = [model for model in models if model.name == requested]
+        matches = matches or [model for model in models if model.fingerprint == requested]
+        if not matches and requested == LIVE:
+            matches = [self.live]
+        if not matches and requested == CANDIDATE:
+            matches = [model for model in models if model is not self.live]
+        return matches[0] if len(matches) == 1 else None
 
 
 class ModelRouter:
@@ -60,6 +60,7 @@ class ModelRouter:
     def __init__(
         self, own: ModelHandlers, split_by: Sequence[str], missing: MissingStrings
     ) -> None:
+        """Route all requests to `own`, the model of the server's own job, until serve() adds others."""
         self._split_by = split_by
         self._missing = missing
         self._own = own
@@ -76,8 +77,11 @@ class ModelRouter:
 
     def may_be_brief(self, method: str, body: bytes) -> bool:
         """Return whether a gRPC call may run in the accepting thread (base.rpc.brief_calls)."""
-        if method != "Recommend" or not self.never_waits:
-            return method == "Predict" and self.never_waits
+        if not self.never_waits:
+            return False
+        if method != "Recommend":
+            return method == "Predict"
+
         try:
             request = pb.RecommendRequest.FromString(body)
         except DecodeError:
@@ -92,37 +96,45 @@ class ModelRouter:
         models = self._models
         live = models.live
         request = live.decode(body)
-        if not request.model:
-            chosen = live
+        if request.model:
+            named_model = models.find(request.model)
+            if named_model is None:
+                return live, request  # the live model rejects the unknown name
+            if named_model is not live:
+                request = named_model.decode(body)
+            return named_model, _clear_model_name(request)
+
+        chosen = live
+        assignment = None
+        if models.split.shares:
+            key = self._split_key(request, models.split)
+            chosen = models.by_name[models.split.choose(key, body)]
+            assignment = models.split.logged_assignment(key, body, "predict")
+        if "Predict" not in chosen.calls:
+            chosen = self._own  # a recommender has a share of the Recommend requests only
             assignment = None
-            if models.split.shares:
-                key = self._split_key(request, models.split)
-                chosen = models.by_name[models.split.choose(key, body)]
-                assignment = models.split.logged_assignment(key, body, "predict")
-            if "Predict" not in chosen.calls:
-                chosen = self._own  # a recommender has a share of the Recommend requests only
-                assignment = None
-            request = request if chosen is live else chosen.decode(body)
-            return chosen if assignment is None else _AssignedModel(chosen, assignment), request
-        found = models.find(request.model)
-        if found is None:
-            return live, request  # the live model rejects the unknown name
-        return found, _clear_model_name(request if found is live else found.decode(body))
+
+        if chosen is not live:
+            request = chosen.decode(body)  # each model parses its own columns
+        if assignment is None:
+            return chosen, request
+        return _AssignedModel(chosen, assignment), request
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Explain a prediction with the model that the request names, or else with the live model."""
         models = self._models
-        found = models.find(request.model)
-        if found is None:
+        named_model = models.find(request.model)
+        if named_model is None:
             return models.live.explain(request, caller)
         request.model = ""
-        return found.explain(request, caller)
+        return named_model.explain(request, caller)
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         """Route a Recommend request. If the traffic split picks a model without retrieval, use the job's own."""
         models = self._models
         if len(models.by_name) == 1 and not request.model:
             return self._own.recommend(request, caller)
+
         if not request.model:
             body = request.SerializeToString(deterministic=True)
             key = self._split_key(request, models.split)
@@ -132,10 +144,11 @@ class ModelRouter:
             return chosen.recommend(
                 request, caller, models.split.logged_assignment(key, body, "recommend")
             )
-        found = models.find(request.model)
-        if found is not None:
+
+        named_model = models.find(request.model)
+        if named_model is not None:
             request.model = ""
-        return (found or models.live).recommend(request, caller)
+        return (named_model or models.live).recommend(request, caller)
 
     def _split_key(self, request: Request | pb.RecommendRequest, split: TrafficSplit) -> str:
         if not (self._split_by and split.shares):
@@ -156,8 +169,11 @@ class ModelRouter:
     def describe(self, requested: str = "") -> pb.GetModelResponse:
         """Describe the model `requested` (default: the live one), and list all models with their shares."""
         models = self._models
-        found = models.find(requested)
-        response = models.live.describe(requested) if found is None else found.describe()
+        named_model = models.find(requested)
+        response = (
+            models.live.describe(requested) if named_model is None else named_model.describe()
+        )
+
         shares = {name: models.split.shares.get(name, 0.0) for name in models.by_name}
         shares[models.live.name] = max(0.0, 1.0 - sum(models.split.shares.values()))
         for name in sorted(shares, key=lambda name: name != models.live.name):

@@ -68,10 +68,12 @@ class PredictServer(ModelServer):
         )
         self._clock = clock
         self._while_serving = ExitStack()
+
         self._own_handlers = self._build_handlers(predictor, lock=None, own=None)
         router = self.router = ModelRouter(
             self._own_handlers, self.config.split_columns, predictor.spec.missing
         )
+
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(
@@ -115,12 +117,14 @@ class PredictServer(ModelServer):
                 self.metrics.registry,
                 shares_port=shares_port,
             )
+
         super().start()
         if self._http is not None:
             try:
                 self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
             except PortUnavailableError as error:
                 raise ServerStartError(f"the HTTP address {error}") from error
+
         self._while_serving.enter_context(serving_from(config.graph_store))
         self._predictor.weights.when_ready(self._on_replica_ready)
 
@@ -145,15 +149,15 @@ class PredictServer(ModelServer):
 
         Its replica must be ready, unless it is the server's own. Raises the same errors as Predictor.predict().
         """
-        answers = self._build_handlers(predictor, self._own_handlers.compute_lock, own)
-        if own is not None and answers.recommender is not None:
-            answers.recommender.items.add_availability_rule(own)
+        handlers = self._build_handlers(predictor, self._own_handlers.compute_lock, own)
+        if own is not None and handlers.recommender is not None:
+            handlers.recommender.items.add_availability_rule(own)
         if predictor.replica is self._predictor.replica and not predictor.replica.ready:
-            predictor.replica.when_ready(answers.start)  # the server's own warm-up covers it
-            return answers
-        answers.warm_up_model()
-        answers.start(wait=True)
-        return answers
+            predictor.replica.when_ready(handlers.start)  # the server's own warm-up covers it
+            return handlers
+        handlers.warm_up_model()
+        handlers.start(wait=True)
+        return handlers
 
     def serve(self, others: Iterable[ModelHandlers], split: TrafficSplit) -> None:
         """Replace the models served besides the server's own, starting with the next request.
@@ -173,6 +177,7 @@ class PredictServer(ModelServer):
         finished = super().stop(grace_s)
         if self._http is not None:
             finished &= self._http.stop(grace_s)
+
         self.router.close()
         if self._impressions is not None:
             self._impressions.close()
@@ -205,8 +210,13 @@ class PredictServer(ModelServer):
         self, predictor: Predictor, lock: ComputeLock | None, own: RecommendSettings | None
     ) -> ModelHandlers:
         default = RecommendSettings(predictor.spec.recommended or "")
-        search = {key: getattr(own or default, key) for key in ("shortlist", "exact_up_to")}
-        search = {key: value for key, value in search.items() if value != getattr(default, key)}
+        # The server's settings apply, except for those of the search that the model's own job sets.
+        recommend = self.config.recommend or default
+        if own is not None and own.shortlist != default.shortlist:
+            recommend = replace(recommend, shortlist=own.shortlist)
+        if own is not None and own.exact_up_to != default.exact_up_to:
+            recommend = replace(recommend, exact_up_to=own.exact_up_to)
+
         return ModelHandlers(
             predictor,
             self.metrics,
@@ -216,7 +226,7 @@ class PredictServer(ModelServer):
             self.config.parallel_predictions,
             impressions=self._impressions,
             lock=lock,
-            recommend=replace(self.config.recommend or default, **search),
+            recommend=recommend,
             random_share=self.config.random_share,
         )
 

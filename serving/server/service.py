@@ -32,12 +32,10 @@ class PredictService:
 
     def register(self, server: grpc.Server) -> None:
         """Add the service to a server before it starts. Predict uses custom decoding and encoding."""
-        explain = pb.PredictRequest
-        describe = pb.GetModelRequest
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Predict": grpc.unary_unary_rpc_method_handler(self.Predict, self._router.decode),
             "Explain": grpc.unary_unary_rpc_method_handler(
-                self.Explain, explain.FromString, pb.ExplainResponse.SerializeToString
+                self.Explain, pb.PredictRequest.FromString, pb.ExplainResponse.SerializeToString
             ),
             "Recommend": grpc.unary_unary_rpc_method_handler(
                 self.Recommend,
@@ -48,7 +46,7 @@ class PredictService:
                 self.GetItems, pb.GetItemsRequest.FromString, pb.GetItemsResponse.SerializeToString
             ),
             "GetModel": grpc.unary_unary_rpc_method_handler(
-                self.GetModel, describe.FromString, pb.GetModelResponse.SerializeToString
+                self.GetModel, pb.GetModelRequest.FromString, pb.GetModelResponse.SerializeToString
             ),
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from trilith.model.columns.missing import MissingStrings
 
 # Aliases by which requests can select a model.
-LIVE, CANDIDATE = "live", "candidate"
+LIVE = "live"
+CANDIDATE = "candidate"
 # Impression sampling also hashes the request ID. With the same seed, a sample could contain one model only.
 _SEED = 1
 # A multiple of the number of groups in worker.metrics.traffic.
@@ -85,8 +86,12 @@ def _first_value(request: pb.PredictRequest | pb.RecommendRequest, column: str) 
         sent += [candidate.features.get(column) for candidate in request.candidates[:1]]
         packed = (*request.packed.context, *request.packed.candidates)
         sent += [values for values in packed if values.name == column]
+
     for message in filter(None, sent):
-        if kind := message.WhichOneof("kind" if isinstance(message, pb.Value) else "values"):
+        oneof = "kind" if isinstance(message, pb.Value) else "values"
+        kind = message.WhichOneof(oneof)
+        if kind is not None:
             value = getattr(message, kind)
-            return value if isinstance(value, str | int | float) else next(iter(value.values), None)
+            is_scalar = isinstance(value, str | int | float)
+            return value if is_scalar else next(iter(value.values), None)
     return None
