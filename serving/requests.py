@@ -49,8 +49,11 @@ _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bhilqBHILQefd")
 _FIELDS: dict[type, str] = {str: "string", int: "int", float: "number", bool: "bool"}
 # Maps each single-value field to its repeated counterpart.
 _PLURALS = {"string": "strings", "int": "ints", "number": "numbers", "bool": "bools"}
-_INTS, _NUMBERS = pb.Column.INTS_FIELD_NUMBER, pb.Column.NUMBERS_FIELD_NUMBER
-_ONE_NUMBER = field_header(pb.Numbers.VALUES_FIELD_NUMBER, 8)
+
+# The parts of protobuf's wire format that are written by hand, for speed.
+_INTS = pb.Column.INTS_FIELD_NUMBER
+_NUMBERS = pb.Column.NUMBERS_FIELD_NUMBER
+_ONE_NUMBER = field_header(pb.Numbers.VALUES_FIELD_NUMBER, 8)  # precedes a single float64
 _CONTEXT = pb.PackedFeatures.CONTEXT_FIELD_NUMBER
 _CANDIDATES = pb.PackedFeatures.CANDIDATES_FIELD_NUMBER
 
@@ -62,14 +65,19 @@ def compact_request(
 
     A columnar request takes a tenth of the time to build. Raises like row_wise_request().
     """
-    if isinstance(candidates, list | tuple) and set(map(type, candidates)) == {dict}:
-        first = candidates[0]
-        if first and set(map(len, candidates)) == {len(first)}:
-            columns = (((name, object), [*map(itemgetter(name), candidates)]) for name in first)
-            with suppress(KeyError):
-                if request := columnar_request(context, columns):
-                    return request
+    if _are_dicts_of_one_size(candidates):
+        columns = (((name, object), [*map(itemgetter(name), candidates)]) for name in candidates[0])
+        with suppress(KeyError):  # the candidates have different features
+            if request := columnar_request(context, columns):
+                return request
     return row_wise_request(context, candidates)
+
+
+def _are_dicts_of_one_size(candidates: Sequence[Mapping[str, FeatureValue]]) -> bool:
+    if not isinstance(candidates, list | tuple) or set(map(type, candidates)) != {dict}:
+        return False
+    size = len(candidates[0])
+    return size > 0 and set(map(len, candidates)) == {size}
 
 
 def columnar_request(
@@ -87,18 +95,24 @@ def columnar_request(
             types: set[type] = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
             if types.isdisjoint(_FIELDS) and all(map(_is_absent, values)):
                 continue
+
             column = candidates.add(name=name)
             _fill_column(column, values, types)
-            # A column marks a missing scalar as an empty list, and NaN among strings as an empty string. The
-            # function of a computed column would see the difference.
-            if len(types) > 1 and (
-                (float in types and column.HasField("strings"))
-                or (column.lengths and not any(type(v) in _LISTS and len(v) for v in values))
-            ):
+            if len(types) > 1 and _changes_missing_values(column, values, types):
                 return None
     except (TypeError, UnicodeError, FeatureValueError):
         return None  # row_wise_request() also reports the candidate
     return request if candidates else None
+
+
+def _changes_missing_values(column: pb.Column, values: Sequence[Any], types: set[type]) -> bool:
+    """Return whether the function of a computed column would see other missing values than in a row-wise request."""
+    if float in types and column.HasField("strings"):
+        return True  # NaN among strings becomes an empty string
+    # None among scalars becomes an empty list.
+    return bool(column.lengths) and not any(
+        type(value) in _LISTS and len(value) for value in values
+    )
 
 
 def row_wise_request(
@@ -114,8 +128,8 @@ def row_wise_request(
         )
     request = pb.PredictRequest()
     _fill_features(request.context, context, None)
-    for at, candidate in enumerate(candidates):
-        _fill_features(request.candidates.add().features, candidate, at)
+    for index, candidate in enumerate(candidates):
+        _fill_features(request.candidates.add().features, candidate, index)
     return request
 
 
@@ -134,12 +148,15 @@ def serialize_packed(
     context: Mapping[str, FeatureValue], candidates: CandidateColumns, options: bytes = b""
 ) -> bytes:
     """Return the bytes of packed_request(), after `options`, a serialized request without features."""
+    # A column is either `encoded` by array operations, or converted value by value. Both are keyed by index.
     columns: dict[int, Any]
     if isinstance(candidates, pa.Table) and len(batches := candidates.to_batches()) == 1:
         [candidates] = batches
     if isinstance(candidates, pa.RecordBatch):
         names, encoded = encode_batch(candidates)
-        columns = {at: candidates.column(at) for at in range(len(names)) if at not in encoded}
+        columns = {
+            index: candidates.column(index) for index in range(len(names)) if index not in encoded
+        }
     elif isinstance(candidates, pa.Table):
         names = candidates.schema.names
         encoded = {}
@@ -147,22 +164,25 @@ def serialize_packed(
     else:
         names = [*candidates]
         encoded = {}
-        columns = {at: values for at, (_, values) in enumerate(candidates.items())}
+        columns = {index: values for index, (_, values) in enumerate(candidates.items())}
+
     parts: list[bytes | memoryview] = [_serialize_context(context, keep_empty=True)]
     encoded |= encode_arrays(columns)
-    for at, name in enumerate(names):
-        plain = None if at in encoded else _to_python_list(columns[at])
+    for index, name in enumerate(names):
+        python_values = None if index in encoded else _to_python_list(columns[index])
         try:
-            if plain is None:
-                head, body, tail = encoded[at]
+            if python_values is None:
+                head, body, tail = encoded[index]
                 head = _serialize_name(name) + head
             else:
                 column = pb.Column(name=name)
-                _fill_column(column, plain, set(map(type, plain)))
-                head, body, tail = b"", column.SerializeToString(), b""
+                _fill_column(column, python_values, set(map(type, python_values)))
+                head = tail = b""
+                body = column.SerializeToString()
         except (TypeError, UnicodeError) as error:
-            raise _value_error(name, error, None) from error
+            raise _value_error(name, python_values, error, None) from error
         parts += field_header(_CANDIDATES, len(head) + len(body) + len(tail)), head, body, tail
+
     header = field_header(pb.PredictRequest.PACKED_FIELD_NUMBER, sum(map(len, parts)))
     return b"".join([options, header, *parts])
 
@@ -178,15 +198,20 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
     ints = pb.Ints()
     integers = ints.values
     parts = list[bytes]()
-    for name, given in context.items():
-        value = given if type(given) in _FIELDS or type(given) is list else _to_python(given)
+
+    for name, original in context.items():
+        is_plain = type(original) in _FIELDS or type(original) is list
+        value = original if is_plain else _to_python(original)
         kind = type(value)
         try:
+            # A float and any number of integers are common, so they need no Column message.
             if kind is float:
                 body = _ONE_NUMBER + struct.pack("<d", value)
                 parts += _context_header(name, _NUMBERS, len(body), None), body
                 continue
-            values, length = (value, len(value)) if kind is list else ((value,), None)
+
+            values = value if kind is list else (value,)
+            length = len(value) if kind is list else None
             if kind is int or (length and set(map(type, values)) == {int}):
                 try:
                     integers[:] = values
@@ -196,13 +221,14 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
                     body = ints.SerializeToString()
                     parts += _context_header(name, _INTS, len(body), length), body
                     continue
+
             if value is not None and (length != 0 or keep_empty):
                 column = pb.Column(name=name, lengths=None if length is None else [length])
                 _fill_values(column, values, set(map(type, values)))
                 body = column.SerializeToString()
                 parts += field_header(_CONTEXT, len(body)), body
         except (TypeError, UnicodeError) as error:
-            raise _value_error(name, error, None) from error
+            raise _value_error(name, value, error, None) from error
     return b"".join(parts)
 
 
@@ -219,7 +245,7 @@ def _fill_column(column: pb.Column, values: Sequence[Any], types: set[type]) -> 
     if type(None) in types or not types.isdisjoint(_LISTS):
         lists = values if types <= {list, tuple} else [*map(_as_list, values)]
         column.lengths.extend([*map(len, lists)])
-        values = reduce(iadd, lists, [])
+        values = reduce(iadd, lists, [])  # concatenates the lists
         types = set(map(type, values))
     _fill_values(column, values, types)
 
@@ -233,6 +259,7 @@ def _fill_values(message: pb.Column | pb.Value, values: Sequence[Any], types: se
             pass
         else:
             return
+
     field, plain = _infer_value_type(values)
     repeated = getattr(message, _PLURALS[field])
     repeated.SetInParent()  # sent even if no example has a value
@@ -243,14 +270,15 @@ def _fill_features(
     messages: Mapping[str, pb.Value], features: Mapping[str, Any], candidate: int | None
 ) -> None:
     """Add one example's features to a protobuf map. Raises FeatureValueError."""
-    for name, given in features.items():
-        if field := _FIELDS.get(type(given)):
+    for name, original in features.items():
+        if field := _FIELDS.get(type(original)):
             try:
-                setattr(messages[name], field, given)
+                setattr(messages[name], field, original)
                 continue
             except ValueError:  # an oversized integer or invalid UTF-8, handled below
                 pass
-        value = _to_python(given)
+
+        value = _to_python(original)
         try:
             if type(value) is list:
                 if value:
@@ -259,7 +287,7 @@ def _fill_features(
                 field, (scalar,) = _infer_value_type([value])
                 setattr(messages[name], field, scalar)
         except (TypeError, UnicodeError) as error:
-            raise _value_error(name, error, candidate) from error
+            raise _value_error(name, value, error, candidate) from error
 
 
 def _is_absent(value: FeatureValue) -> bool:
@@ -295,9 +323,17 @@ def _as_list(value: Any) -> list[Any]:
     return _to_python_list(value) if isinstance(value, _SEQUENCES) else [value]
 
 
-def _value_error(feature: str, error: Exception, candidate: int | None) -> FeatureValueError:
+def _contains_dict(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return any(map(_contains_dict, value))
+    return isinstance(value, dict)
+
+
+def _value_error(
+    feature: str, value: object, error: Exception, candidate: int | None
+) -> FeatureValueError:
     advice = "use a UTF-8 string, a number, a bool, a date, or a list of these"
-    if "dict" in str(error):
+    if _contains_dict(value):
         advice += '; send a map of weights as a list, such as ["sports:0.7"]'
     return FeatureValueError(feature, f"{error}; {advice}", candidate)
 
@@ -312,6 +348,7 @@ def _infer_value_type(values: Sequence[Any]) -> tuple[str, Sequence[Any]]:
     if not types.isdisjoint(_NUMPY_SCALARS):
         values = [value.item() if type(value) in _NUMPY_SCALARS else value for value in values]
         types = set(map(type, values))
+
     if types <= {str}:
         return "string", values
     if types == {float}:

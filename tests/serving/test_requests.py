@@ -184,3 +184,14 @@ def test_an_invalid_value_is_reported_with_its_feature(value):
     for column in ([value], pa.array([value]), np.array([value])):
         with pytest.raises(FeatureValueError, match=r"feature 'tags': .*use a UTF-8"):
             packed_request({}, {"tags": column})
+
+
+def test_a_map_of_weights_is_rejected_with_advice_in_every_form_of_request():
+    features = {"topics": {"sports": 0.7}}
+    for build, context, candidates in (
+        (row_wise_request, {}, [features]),
+        (packed_request, features, {"item": [1]}),
+        (packed_request, {}, {"topics": [[features["topics"]]]}),
+    ):
+        with pytest.raises(FeatureValueError, match="send a map of weights as a list"):
+            build(context, candidates)
