@@ -35,4 +35,6 @@ class BackgroundTask:
             except Exception:
                 logger.exception("the replica cannot update its %s", self._name)
             with self._lock:
-                call = self._latest = None if self._latest is call else self._latest
+                if self._latest is call:  # no newer call has arrived
+                    self._latest = None
+                call = self._latest

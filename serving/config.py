@@ -350,24 +350,34 @@ class ServingConfig(ServeSection):
             "max_concurrent_requests",
             "processes",
         ):
-            if getattr(self, name) is not None and getattr(self, name) < 1:
-                raise ConfigError(f"{name} is {getattr(self, name)}; it must be at least 1")
+            count = getattr(self, name)
+            if count is not None and count < 1:
+                raise ConfigError(f"{name} is {count}; it must be at least 1")
+
         for name in ("port", "http_port", "metrics_port"):
             port = getattr(self, name)
             if port is not None and port not in _PORTS:
                 raise ConfigError(f"{name} is {port}; it must be 0 (any) to 65535")
+
         if not self.grace_s >= 0:
             raise ConfigError(f"grace_s is {self.grace_s}; it must be 0 or more")
         if not self.host:
             raise ConfigError(
                 "host is empty; use 127.0.0.1, or 0.0.0.0 to accept connections from other machines"
             )
-        identifies = self.tokens or (self.tls is not None and self.tls.ca is not None)
-        hosts = (self.host, *([] if self.http_port is None else [self.http_host]))
-        reached = next((host for host in hosts if not is_loopback(host)), None)
-        if not identifies and not self.anonymous and reached is not None:
+        self._check_authentication()
+
+    def _check_authentication(self) -> None:
+        """Raise ConfigError if other machines could call the server without identifying themselves."""
+        needs_certificate = self.tls is not None and self.tls.ca is not None
+        if self.tokens or needs_certificate or self.anonymous:
+            return
+
+        hosts = [self.host] if self.http_port is None else [self.host, self.http_host]
+        public_host = next((host for host in hosts if not is_loopback(host)), None)
+        if public_host is not None:
             raise ConfigError(
-                f"listening on {reached} would let other machines call this server without "
+                f"listening on {public_host} would let other machines call this server without "
                 "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
                 "clients, or listen on 127.0.0.1"
             )
@@ -380,17 +390,18 @@ class ServingConfig(ServeSection):
     @property
     def ports(self) -> dict[str, tuple[str, int]]:
         """The (host, port) of each of one server's listeners, by job-file key."""
-        found = {
+        listeners = {
             "listen": (self.host, self.port),
             "http": (self.http_host, self.http_port),
             "metrics": (self.metrics_host, self.metrics_port),
         }
-        return {name: (host, port) for name, (host, port) in found.items() if port is not None}
+        return {name: (host, port) for name, (host, port) in listeners.items() if port is not None}
 
     @property
     def with_free_ports(self) -> Self:
         """A copy of these settings that uses any free ports."""
-        http_port, metrics_port = (port and 0 for port in (self.http_port, self.metrics_port))
+        http_port = None if self.http_port is None else 0
+        metrics_port = None if self.metrics_port is None else 0
         return replace(
             self, port=0, http_port=http_port, metrics_port=metrics_port, shares_port=False
         )
@@ -401,7 +412,7 @@ class ServingConfig(ServeSection):
         return tuple(map(self.for_replica, range(self.replicas)))
 
     def for_replica(self, number: int) -> Self:
-        """Return the settings of one replica."""
+        """Return the settings of one replica. A port that is 0 (any) or None (disabled) stays so."""
         return replace(
             self,
             port=self.port and self.port + number,

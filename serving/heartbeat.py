@@ -85,11 +85,11 @@ class DesiredReplicaState:
 
 def addresses_by_partition(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
     """Return the addresses of the replicas that serve each model partition, by partition number."""
-    found: dict[int, list[str]] = {}
+    addresses: dict[int, list[str]] = {}
     for heartbeat in heartbeats:
         if heartbeat.part is not None and heartbeat.rows_address:
-            found.setdefault(heartbeat.part.number, []).append(heartbeat.rows_address)
-    return found
+            addresses.setdefault(heartbeat.part.number, []).append(heartbeat.rows_address)
+    return addresses
 
 
 class ReplicaCoordination(Protocol):

@@ -27,6 +27,25 @@ _DOUBLE = struct.Struct("<d")
 _CHOICE = struct.Struct("<BfBf")  # the score and the propensity, each after its tag
 _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
+# Protobuf's wire types. A field's tag is its number << 3 | its wire type.
+_VARINT = 0
+_FLOAT64 = 1
+_SIZED = 2
+_FLOAT32 = 5
+
+_PROBABILITIES_TAG = _ONE_BYTE[pb.PredictResponse.PROBABILITIES_FIELD_NUMBER << 3 | _SIZED]
+_STALENESS_TAG = _ONE_BYTE[pb.PredictResponse.STALENESS_S_FIELD_NUMBER << 3 | _FLOAT64]
+_REQUEST_ID_TAG = _ONE_BYTE[pb.PredictResponse.REQUEST_ID_FIELD_NUMBER << 3 | _SIZED]
+_UNKNOWN_FIDS_TAG = _ONE_BYTE[pb.PredictResponse.UNKNOWN_FIDS_FIELD_NUMBER << 3 | _SIZED]
+_CHOICES_TAG = _ONE_BYTE[pb.PredictResponse.CHOICES_FIELD_NUMBER << 3 | _SIZED]
+_DEVIATIONS_TAG = _ONE_BYTE[pb.PredictResponse.DEVIATIONS_FIELD_NUMBER << 3 | _SIZED]
+# An entry of a map is a message whose key is field 1, and whose value is field 2.
+_TABLE_TAG = _ONE_BYTE[1 << 3 | _SIZED]
+_COUNT_TAG = _ONE_BYTE[2 << 3 | _VARINT]
+_CANDIDATE_TAG = _ONE_BYTE[pb.Choice.CANDIDATE_FIELD_NUMBER << 3 | _VARINT]
+_SCORE_TAG = pb.Choice.SCORE_FIELD_NUMBER << 3 | _FLOAT32
+_PROPENSITY_TAG = pb.Choice.PROPENSITY_FIELD_NUMBER << 3 | _FLOAT32
+
 
 class ServedFeatures(NamedTuple):
     """A request's model inputs, including the counts, histories and attributes that the server added."""
@@ -45,9 +64,9 @@ class ServedFeatures(NamedTuple):
         size = len(self.dense)
         batch = Batch(size, self.ids, self.dense, np.zeros(size, np.int64))
         return {
-            n: c
+            name: column
             for enricher in self.spec.enrichers
-            for n, c in enricher.logged_columns(batch).items()
+            for name, column in enricher.logged_columns(batch).items()
         }
 
     @staticmethod
@@ -112,6 +131,7 @@ class Prediction:
                 "this response has no uncertainty estimate; set serve.uncertainty in the job, and "
                 "places or explore in the request"
             )
+
         width = NormalDist().inv_cdf((1 + share) / 2) * self.deviations
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
         low = odds * np.exp(-width)
@@ -144,45 +164,49 @@ class ResponseWriter:
 
     def __init__(self) -> None:
         self._cached_version: tuple[ModelVersion, bytes] = ModelVersion(""), b""
-        self._tables: dict[str, bytes] = {}
+        # The bytes of each table's entry in unknown_fids, up to its count.
+        self._entry_prefixes: dict[str, bytes] = {}
 
     def __call__(self, prediction: Prediction, request_id: str) -> bytes:
         probabilities = prediction.probabilities.astype(_FLOATS, copy=False).tobytes()
         parts = [
-            b"\x0a",
+            _PROBABILITIES_TAG,
             _encode_varint(len(probabilities)),
             probabilities,
             self._encode_version(prediction),
         ]
-        parts += b"\x19", _DOUBLE.pack(prediction.staleness_s)
+        parts += _STALENESS_TAG, _DOUBLE.pack(prediction.staleness_s)
+
         for table, count in prediction.unknown_fids.items():
-            begin = self._tables.get(table)
-            if begin is None:
-                begin = self._tables[table] = _encode_string_field(b"\x0a", table) + b"\x10"
+            prefix = self._entry_prefixes.get(table)
+            if prefix is None:
+                prefix = _encode_string_field(_TABLE_TAG, table) + _COUNT_TAG
+                self._entry_prefixes[table] = prefix
             number = _encode_varint(count)
-            parts += b"\x2a", _encode_varint(len(begin) + len(number)), begin, number
+            parts += _UNKNOWN_FIDS_TAG, _encode_varint(len(prefix) + len(number)), prefix, number
+
         if request_id:
-            parts.append(_encode_string_field(b"\x22", request_id))
+            parts.append(_encode_string_field(_REQUEST_ID_TAG, request_id))
         if prediction.loss != LOGISTIC.name or prediction.heads:
             parts.append(_encode_optional_fields(prediction))
         if prediction.slate is not None:
             parts += _encode_choices(prediction.slate)
         if prediction.deviations is not None:
             deviations = prediction.deviations.astype(_FLOATS, copy=False).tobytes()
-            parts += b"\x5a", _encode_varint(len(deviations)), deviations
+            parts += _DEVIATIONS_TAG, _encode_varint(len(deviations)), deviations
         return b"".join(parts)
 
     def _encode_version(self, prediction: Prediction) -> bytes:
         version = prediction.version
-        known, written = self._cached_version
-        if known is not version:
-            written = pb.PredictResponse(
+        cached_version, encoded = self._cached_version
+        if cached_version is not version:
+            encoded = pb.PredictResponse(
                 version=encode_version(version),
                 newest_event_ts_us=version.newest_event_ts_us,
                 model=prediction.model,
             ).SerializeToString()
-            self._cached_version = version, written
-        return written
+            self._cached_version = version, encoded
+        return encoded
 
 
 def _encode_varint(number: int) -> bytes:
@@ -214,8 +238,9 @@ def _encode_choices(slate: Slate) -> list[bytes]:
     )
     parts: list[bytes] = []
     for candidate, score, propensity in rows:
-        choice = b"\x08" + _encode_varint(candidate) + _CHOICE.pack(0x15, score, 0x1D, propensity)
-        parts += b"\x52", _ONE_BYTE[len(choice)], choice
+        numbers = _CHOICE.pack(_SCORE_TAG, score, _PROPENSITY_TAG, propensity)
+        choice = _CANDIDATE_TAG + _encode_varint(candidate) + numbers
+        parts += _CHOICES_TAG, _ONE_BYTE[len(choice)], choice
     return parts
 
 
@@ -253,24 +278,24 @@ def decode_prediction(response: pb.PredictResponse) -> Prediction:
     )
 
 
-def encode_explanation(found: ExplainedPrediction, request_id: str) -> pb.ExplainResponse:
+def encode_explanation(explained: ExplainedPrediction, request_id: str) -> pb.ExplainResponse:
     """Convert an explanation to an ExplainResponse."""
     return pb.ExplainResponse(
-        probability=found.probability,
-        logit=found.explanation.logit,
-        baseline=found.explanation.baseline,
+        probability=explained.probability,
+        logit=explained.explanation.logit,
+        baseline=explained.explanation.baseline,
         contributions=[
             pb.Contribution(
                 feature=contribution.feature,
                 alone=contribution.alone,
                 together=contribution.together,
-                unknown_fids=found.unknown_fids.get(contribution.feature, 0),
+                unknown_fids=explained.unknown_fids.get(contribution.feature, 0),
             )
-            for contribution in found.explanation.contributions
+            for contribution in explained.explanation.contributions
         ],
-        version=encode_version(found.version),
-        staleness_s=found.staleness_s,
-        newest_event_ts_us=found.version.newest_event_ts_us,
+        version=encode_version(explained.version),
+        staleness_s=explained.staleness_s,
+        newest_event_ts_us=explained.version.newest_event_ts_us,
         request_id=request_id,
     )
 

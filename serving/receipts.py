@@ -7,7 +7,7 @@ deadline, or after another server's response to a hedged request.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 _Held = TypeVar("_Held")
 
@@ -18,14 +18,20 @@ LONGEST_RECEIPT = 64
 RECEIPT_PAUSE_S = 0.05
 # A client sends a receipt within a second, unless it has died or cannot reach this process.
 RECEIPT_TIMEOUT_S = 10.0
+# The limit on receipts that are remembered because they arrived before their response was ready.
 _MOST_REMEMBERED = 100_000
+
+
+class _Awaited(NamedTuple, Generic[_Held]):
+    deadline_s: float
+    response: _Held
 
 
 class AwaitedReceipts(Generic[_Held]):
     """Responses whose impressions are not logged until the client confirms their use. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._held: OrderedDict[str, tuple[float, _Held]] = OrderedDict()
+        self._held: OrderedDict[str, _Awaited[_Held]] = OrderedDict()
         # A slow server may get a receipt before it has computed the response.
         self._unused: OrderedDict[str, None] = OrderedDict()
 
@@ -41,13 +47,13 @@ class AwaitedReceipts(Generic[_Held]):
         if receipt in self._unused:
             return [response]
         earlier = self.take(receipt, used=True)
-        self._held[receipt] = (now_s + RECEIPT_TIMEOUT_S, response)
+        self._held[receipt] = _Awaited(now_s + RECEIPT_TIMEOUT_S, response)
         return earlier
 
     def take(self, receipt: str, *, used: bool) -> list[_Held]:
         """Record the client's report on a response, and remove and return the response if it is pending."""
         if receipt in self._held:
-            return [self._held.pop(receipt)[1]]
+            return [self._held.pop(receipt).response]
         if not used and len(receipt) <= LONGEST_RECEIPT:
             self._unused[receipt] = None
             if len(self._unused) > _MOST_REMEMBERED:
@@ -56,8 +62,10 @@ class AwaitedReceipts(Generic[_Held]):
 
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the oldest response has waited RECEIPT_TIMEOUT_S for the client to confirm its use."""
-        return bool(self._held) and next(iter(self._held.values()))[0] <= now_s
+        oldest = next(iter(self._held.values()), None)
+        return oldest is not None and oldest.deadline_s <= now_s
 
     def take_oldest(self) -> _Held:
         """Remove and return the oldest response that the client has not confirmed."""
-        return self._held.popitem(last=False)[1][1]
+        _, oldest = self._held.popitem(last=False)
+        return oldest.response

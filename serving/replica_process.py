@@ -101,10 +101,10 @@ class ReplicaProcess:
         part: The partition of the embeddings to hold (default: all). It requires the credentials `access`.
         name: The model's name in requests. impressions: Where to log the items shown.
         """
-        first = specs(shards)
+        shard_specs = specs(shards)
         buckets = None if part is None else part.buckets
         self.replica = build_replica(
-            first,
+            shard_specs,
             clock,
             make_model=make_model,
             shared=config.is_multiprocess or config.in_child,
@@ -112,6 +112,7 @@ class ReplicaProcess:
             awaits_catch_up=True,
             layer_sync_interval_s=config.layer_sync_interval_s,
         )
+
         self.process = uuid.uuid4().hex
         self._number = number
         self._node = node
@@ -124,6 +125,7 @@ class ReplicaProcess:
         self._notice_s = config.notice_s if notice_s is None else notice_s
         self._any_port = any_port
         self._impressions = impressions
+
         self._exchange: PartExchange | None = None
         if part is not None:
             if access is None:
@@ -137,40 +139,45 @@ class ReplicaProcess:
             features, make_model, self.replica, clock, name=name, weights=weights
         )
         self.withdrawals = self._predictor.withdrawals
+
         self._checkpoints = checkpoints
-        stored, kept = (
-            None
-            if location is None
-            else StoredBlocks(
-                location, model=first[0].model, clock=clock, buckets=buckets or ALL_BUCKETS
-            )
-            for location in (store, checkpoints)
+        open_blocks = partial(
+            StoredBlocks, model=shard_specs[0].model, clock=clock, buckets=buckets or ALL_BUCKETS
         )
+        base_blocks = None if store is None else open_blocks(store)
+        checkpoint_blocks = None if checkpoints is None else open_blocks(checkpoints)
         self.replication = LeaderReplication(
             self.replica,
             specs,
             connect,
-            stored,
-            kept,
+            base_blocks,
+            checkpoint_blocks,
             self.request_heartbeat,
-            replication_selection(first, buckets),
+            replication_selection(shard_specs, buckets),
         )
+
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
         self._desired_models: ServedModels | None = None
+
         self._deletions = self._stored_deletions = NO_DELETIONS
         self._applied_deletions_version = 0
         self._deletion_task = BackgroundTask("deletions")
         self._routing_task = BackgroundTask("routing table")
+
         self._is_listening = self._is_withdrawn = False
         self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
         self._fault: str | None = None
-        self.is_behind = self._polls_store = False
+        # Whether the job has ended, so that the replica serves its last weights without heartbeats.
+        self.is_behind = False
+        # Whether withdrawals and deletions come from the store, because no coordinator sends them.
+        self._polls_store = False
         self._is_coordinator_up = True
+
         self._changed = threading.Condition()
-        self._due = False
+        self._due = False  # whether a heartbeat was requested
         self._stopping = False
         self._ended = threading.Event()
         self._thread = threading.Thread(
@@ -285,6 +292,7 @@ class ReplicaProcess:
         return self._ended.wait(self.max_stop_s)
 
     def hello(self) -> ReplicaHeartbeat:
+        """Return the replica's current heartbeat."""
         # Omit heartbeat failures, since they are over once the coordinator reads this.
         fault = self._fault or self.replication.fault
         exchange = self._exchange
@@ -296,6 +304,7 @@ class ReplicaProcess:
         models = None if self._models is None else self._models.report()
         if models is not None and self._desired_models is not None:
             deletions_version = min(deletions_version, models.deletions_version)
+
         if isinstance(server, SoleProcessServer):
             status = replace(
                 status,
@@ -305,6 +314,7 @@ class ReplicaProcess:
             )
         elif isinstance(server, PredictServer):
             status = replace(status, why_in_threads=self._config.why_in_threads or None)
+
         return ReplicaHeartbeat(
             replica=self._number,
             process=self.process,
@@ -347,16 +357,17 @@ class ReplicaProcess:
 
     def _start_serving(self, server: AnyServer) -> None:
         self.server = server
-        if isinstance(server, PredictServer) and shared_store_factories(
-            self.replica.store_factories
-        ):
+        expects_child_process = bool(shared_store_factories(self.replica.store_factories))
+        if expects_child_process and isinstance(server, PredictServer):
             logger.warning("serving from threads, because %s", self._config.why_in_threads)
+
         if self._exchange is not None:
             self._exchange.start()
         if isinstance(server, PredictServer):
             self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
         elif isinstance(server, SoleProcessServer):
             self._models = server
+
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
         if self._checkpoints is not None:
@@ -402,12 +413,16 @@ class ReplicaProcess:
         if self.withdrawals.update(desired.withdrawals):
             self.request_heartbeat()  # the coordinator waits for this confirmation
         self._apply_deletions(desired.deletions)
+
         models = self._models
         wanted = desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
-        if models is not None and wanted is not None and (desired.models or wanted.held != held):
-            self._desired_models = replace(wanted, held=held, deletions=self._deletions)
-            models.set_desired_models(self._desired_models)
+        if models is not None and wanted is not None:
+            has_changed = desired.models is not None or wanted.held != held
+            if has_changed:
+                self._desired_models = replace(wanted, held=held, deletions=self._deletions)
+                models.set_desired_models(self._desired_models)
+
         # After a restart, load no weights until the first deletions apply and a promoted live model has loaded.
         awaits_deletions = self._deletions.version and not self._applied_deletions_version
         if self.replica.ready or not (awaits_deletions or self.is_loading_external_model):

@@ -18,10 +18,13 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tokens import ClientToken
 
+# The timeout of one report.
 _CALL_S = 1.0
 # A server that was paused for this long still learns which of the requests in its queue were abandoned.
 _RETRY_S = 180.0
-_MOST_WAITING, _BATCH = 100_000, 5_000
+# The most receipts that are queued, beyond which the oldest are dropped, and the most in one report.
+_MOST_WAITING = 100_000
+_BATCH = 5_000
 
 
 class ReceiptSender:
@@ -66,6 +69,7 @@ class ReceiptSender:
         self._queue.append((receipt, used))
         if not self._added.is_set():
             self._added.set()
+
         if self._thread is None:
             with self._start_lock:
                 if self._thread is None:
@@ -95,6 +99,7 @@ class ReceiptSender:
             used=[receipt for receipt, used in batch if used],
             unused=[receipt for receipt, used in batch if not used],
         )
+
         until_s = self._clock.monotonic_s() + _RETRY_S
         while self._clock.monotonic_s() < until_s:
             is_last = self._closed.is_set()
@@ -111,6 +116,7 @@ class ReceiptSender:
                 self._accepts_receipts = response.writes_impressions
                 self._pause_s = min(max(response.pause_ms / 1e3, RECEIPT_PAUSE_S), _CALL_S)
                 return
+
             if is_last:
                 return
             self._closed.wait(RECEIPT_PAUSE_S)

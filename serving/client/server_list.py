@@ -41,10 +41,12 @@ class ServerList:
         self._servers: tuple[Upstream, ...] = ()
         self._source: Callable[[], Sequence[str]] | None = None
         self.fault: str | None = None
+
         if callable(targets):
             self._source = targets
             threading.Thread(target=self._refresh_loop, name="predict-targets", daemon=True).start()
             return
+
         listed = targets.split(",") if isinstance(targets, str) else targets
         fixed = tuple(target.strip() for target in listed if target.strip())
         if not fixed:
@@ -55,10 +57,10 @@ class ServerList:
         """Yield every server once, healthy ones first, rotating the starting point on each call."""
         servers = self._servers
         turn = next(self._rotation_counter)
-        good = [server for server in servers if server.is_healthy()]
-        yield from _round_robin(good, turn)
-        if len(good) < len(servers):
-            yield from _round_robin([server for server in servers if server not in good], turn)
+        healthy = [server for server in servers if server.is_healthy()]
+        yield from _round_robin(healthy, turn)
+        if len(healthy) < len(servers):
+            yield from _round_robin([server for server in servers if server not in healthy], turn)
 
     def __len__(self) -> int:
         return len(self._servers)

@@ -167,28 +167,27 @@ class ServiceClient(CloseOnExit):
                 except FAILOVER_ERRORS as error:
                     failure = error
                     is_any_busy |= isinstance(error, BusyError)
-                    if (
-                        isinstance(error, PredictTimeoutError)
-                        and self._remaining_s(deadline_s) <= 0.0
-                    ):
+                    has_timed_out = isinstance(error, PredictTimeoutError)
+                    if has_timed_out and self._remaining_s(deadline_s) <= 0.0:
                         raise
                 else:
                     self._budget.record_success()
                     return response
+
             rounds += 1
             # New servers may have appeared since the list was last refreshed successfully.
             is_outdated = self._servers.is_outdated
             if not is_any_busy:
                 self._servers.refresh(self._remaining_s(deadline_s))
                 is_outdated |= self._servers.is_outdated
+
             wait_s = self._rng.uniform(0.0, self._retry.max_delay_s(rounds))
             is_last = rounds >= self._retry.rounds and not is_outdated
             is_last |= wait_s >= self._remaining_s(deadline_s)
-            if (
-                is_last
-                or (is_any_busy and not self._budget.try_spend())
-                or self._closed.wait(wait_s)
-            ):
+            if is_last or (is_any_busy and not self._budget.try_spend()):
+                raise failure
+            is_closed = self._closed.wait(wait_s)
+            if is_closed:
                 raise failure
 
     def _call_server(
@@ -250,18 +249,20 @@ class ServiceClient(CloseOnExit):
                         requested[hedge] = other
                         hedge.add_done_callback(done.put)
                 continue
-            by = requested[call]
-            ended = ended + 1
+
+            server = requested[call]
+            ended += 1
             try:
-                return call, self._validate_response(call.result(), by)
+                return call, self._validate_response(call.result(), server)
             except grpc.FutureCancelledError:
-                failure = NoReplicaError("the client was closed", by.target)
+                failure = NoReplicaError("the client was closed", server.target)
             except grpc.RpcError as error:
-                failure = by.translate_error(error)
+                failure = server.translate_error(error)
                 if not isinstance(failure, FAILOVER_ERRORS):
                     break
             except NoReplicaError as error:
                 failure = error
+
         target = requested[begun.call].target
         raise failure or PredictTimeoutError("no response within the deadline", target)
 

@@ -101,10 +101,10 @@ _TOO_LARGE = "larger than max"
 FAILOVER_ERRORS = (NoReplicaError, PredictTimeoutError, BusyError)
 
 # The methods whose responses become impressions.
-_SHOWING = ("Predict", "Recommend")
+_LOGGED_METHODS = ("Predict", "Recommend")
 
 # A server that did not respond is avoided this long, even if it reports SERVING.
-_BENCHED_S = 1.0
+_AVOID_S = 1.0
 # An overloaded server is avoided only briefly, since its load changes quickly.
 _BUSY_S = 0.05
 # The pause before restarting a health watch. gRPC itself waits for a server that is down.
@@ -132,6 +132,7 @@ class Upstream:
         self.target = target
         self._clock = clock
         self._token = token
+
         limit = ("grpc.max_receive_message_length", service.max_response_bytes)
         self._channel = open_channel(target, tls, (*_OPTIONS, limit))
         self._service = service.descriptor.full_name
@@ -139,9 +140,11 @@ class Upstream:
         self._calls: dict[str, Any] = {
             method.name: getattr(stub, method.name) for method in service.descriptor.methods
         }
+
         self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
         # The receipts of the calls of begin_request() that are not settled yet.
         self._unsettled: dict[Any, str | None] = {}
+
         self._lock = threading.Lock()
         # Whether the server was connected and SERVING at the last health update.
         self.is_connected = False
@@ -174,7 +177,7 @@ class Upstream:
         else:
             return response
         finally:
-            if method in _SHOWING:
+            if method in _LOGGED_METHODS:
                 self._send_receipt(receipt, response)
             self._end_request()
         raise failure
@@ -187,7 +190,7 @@ class Upstream:
         self._begin_request()
         receipt, metadata = self._new_receipt_metadata(method)
         call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
-        if self._receipts is not None and method in _SHOWING:
+        if self._receipts is not None and method in _LOGGED_METHODS:
             self._unsettled[call] = receipt
         else:
             call.add_done_callback(lambda _: self._end_request())
@@ -203,10 +206,12 @@ class Upstream:
     def _new_receipt_metadata(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
         """Return a new request's receipt ID for impression logging (or None), and its gRPC metadata."""
         metadata = self._token.metadata
-        if self._receipts is None or method not in _SHOWING:
+        if self._receipts is None or method not in _LOGGED_METHODS:
             return None, metadata
         receipt = self._receipts.new_receipt()
-        return receipt, metadata if receipt is None else (*metadata, (RECEIPT_KEY, receipt))
+        if receipt is not None:
+            metadata = (*metadata, (RECEIPT_KEY, receipt))
+        return receipt, metadata
 
     def _send_receipt(self, receipt: str | None, used: Any) -> None:
         """Queue a report of whether a response was used. `used` is the response, or None if unused."""
@@ -225,20 +230,22 @@ class Upstream:
         call: Any = error
         code: grpc.StatusCode = call.code()
         details: str = call.details() or ""
+
         if _REJECTED_STREAM in details:
             code = grpc.StatusCode.RESOURCE_EXHAUSTED
         kind = _ERRORS.get(code, PredictError)
-        if code in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and any(
-            sign in details for sign in _BROKEN
-        ):
+        is_unspecific = code in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
+        if is_unspecific and any(text in details for text in _BROKEN):
             kind = NoReplicaError
         if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _TOO_LARGE in details:
             kind = TooLargeError
+
         if kind is BusyError:
             busy_until_s = self._clock.monotonic_s() + _BUSY_S
             self._skipped_until_s = max(self._skipped_until_s or busy_until_s, busy_until_s)
         elif kind in FAILOVER_ERRORS:
             self.mark_unavailable()
+
         reason = f"{code.name}: {details}"
         if why := explain_connection_failure(details):
             reason = (
@@ -252,7 +259,7 @@ class Upstream:
     def mark_unavailable(self) -> None:
         """Avoid this server for a second, or until its next successful health check if it is not serving."""
         self._has_failed |= not self.is_connected
-        self._skipped_until_s = self._clock.monotonic_s() + _BENCHED_S
+        self._skipped_until_s = self._clock.monotonic_s() + _AVOID_S
 
     def retire(self) -> None:
         """Close the connection once the requests in flight have finished."""
@@ -300,9 +307,8 @@ class Upstream:
             except grpc.RpcError as error:
                 call: Any = error
                 if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    self._record_health(
-                        serving=True
-                    )  # a server without the health service is simply tried
+                    # A server without the health service is simply tried.
+                    self._record_health(serving=True)
                     return
             except ValueError:  # gRPC raises this for a closed channel
                 return

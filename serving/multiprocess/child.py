@@ -96,16 +96,21 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
 
     No server is started, because gRPC does not survive a fork.
     """
-    stores = {name: replace(made, shared=False) for name, made in spec.tables.items()}
+    stores = {name: replace(factory, shared=False) for name, factory in spec.tables.items()}
     shapes = spec.make_model().dense_shapes()
-    dense = {name: np.zeros(spec.shape, np.float32) for name, spec in shapes.items()}
+    dense = {name: np.zeros(variable.shape, np.float32) for name, variable in shapes.items()}
     shard = ReplicaShard(ShardTables(stores), dense, ShardVersion(0, 0, 0, 0, 0))
     replica = Replica(spec.model, stores, SystemClock())
     replica.switch(ShardSet((shard,), stores))
-    limits = (spec.config.max_candidates, spec.config.max_ids)
-    ModelHandlers(
-        spec.predictor(replica), ServingMetrics(replica), SystemClock(), *limits
-    ).warm_up_model()
+
+    handlers = ModelHandlers(
+        spec.predictor(replica),
+        ServingMetrics(replica),
+        SystemClock(),
+        spec.config.max_candidates,
+        spec.config.max_ids,
+    )
+    handlers.warm_up_model()
 
 
 class ServingChild:
@@ -120,12 +125,16 @@ class ServingChild:
         self._spec = spec
         self._parent = channel.creator_pid
         start_tracing(spec.config.tracing, spec.name)
+
         self._replica = Replica(spec.model, {}, SystemClock())
         self._predictor = spec.predictor(self._replica)
         self._rows = AttachedRows()
+        # The descriptors of the memory segments that have arrived for the next model version, by segment.
         self._files: dict[int, int] = {}
+        # The descriptor of the socket for impressions, if any, which the first message passes to the parent.
         self._for_parent: list[int] = []
         self._was_polled = False
+
         sink = None
         if spec.impressions is not None:
             ours, theirs = ProcessChannel.pair()
@@ -143,6 +152,7 @@ class ServingChild:
             for file in self._for_parent:
                 os.close(file)
             threading.Thread(target=self._report_loop, daemon=True).start()
+
             while True:
                 message, files = channel.receive()
                 match message:
@@ -199,9 +209,9 @@ class ServingChild:
         clock = SystemClock()
         config = self._spec.config
         until_s = clock.monotonic_s() + (self._spec.orphaned_s or 0.0)
-        while clock.monotonic_s() < until_s and not is_port_serving(
-            config.host, config.port, not_by=self._parent
-        ):
+        while clock.monotonic_s() < until_s:
+            if is_port_serving(config.host, config.port, not_by=self._parent):
+                break
             self._server.wait(_POLL_S)
         self._server.stop()
 

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 class ServingProcess:
     """The parent's record of a child serving process, and of the shared memory and shards sent to that child.
 
-    `heard_s` is the time of the child's last message, or None while a message is being handled.
+    known: The numbers of the memory segments that the child has. reported: The last shards sent to it.
+    heard_s: The time of the child's last message, or None while a message is being handled.
+    list_versions: The versions of the withdrawals and of the deletions that it has.
     """
 
     pid: int
@@ -44,17 +46,18 @@ class ServingProcess:
         return not self.lacks(listed)
 
     def send_shards(
-        self, newest: ShardSet, parcel: SharedPayload, files: Mapping[int, int]
+        self, newest: ShardSet, payload: SharedPayload, files: Mapping[int, int]
     ) -> bool:
         """Send the newest model shards to the process. Return False if that must be tried again."""
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
-            opened = [files[number] for number in numbers]
-            if not self.try_send(SharedSegments(numbers), opened):
+            descriptors = [files[number] for number in numbers]
+            if not self.try_send(SharedSegments(numbers), descriptors):
                 return False
             self.known.update(numbers)
-        if not self.try_send(parcel):
+
+        if not self.try_send(payload):
             return False
         self.known &= files.keys()
         self.reported = newest

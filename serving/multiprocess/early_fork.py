@@ -55,9 +55,8 @@ class ForkedProcess:
 
     def poll(self) -> int | None:
         """Return None while the process is running, and 0 once it has exited."""
-        if self._wait_lock.acquire(
-            blocking=False
-        ):  # otherwise a thread is waiting, so it still runs
+        # If the lock is taken, a thread is waiting for the process, so it still runs.
+        if self._wait_lock.acquire(blocking=False):
             try:
                 self._check_exited(os.WNOHANG)
             finally:
@@ -85,8 +84,10 @@ def try_early_fork_server() -> bool:
     Call this first in a command that will serve from child processes. If it returns False, the ForkClient
     starts the fork server as a new interpreter instead.
     """
-    if [thread for thread, name in thread_names().items() if name != _HARMLESS] != [os.getpid()]:
+    threads = [thread for thread, name in thread_names().items() if name != _HARMLESS]
+    if threads != [os.getpid()]:  # the main thread has the ID of its process
         return False
+
     channel, theirs = ProcessChannel.pair()
     gc.collect()
     gc.freeze()  # garbage collection writes to every object, which would copy their pages
@@ -133,6 +134,7 @@ def _run_fork_server(end: socket.socket) -> NoReturn:
         # Not a new session, which Linux would schedule as its own group regardless of priorities.
         os.setpgid(0, 0)
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # logging must not suspend a background group
+
         nothing = os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
         os.dup2(nothing, 1)  # readers of the parent's stdout must see EOF

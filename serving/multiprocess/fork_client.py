@@ -55,9 +55,9 @@ class ForkClient:
         """Fork a serving process that uses the socket `end`, and return its PID. Raises ServerStartError."""
         with self._request_lock:
             channel = self._channel or self._start_fork_server()
-            hangs = threading.Timer(self._spec.config.hang_timeout_s, self._kill_fork_server)
-            hangs.daemon = True
-            hangs.start()
+            watchdog = threading.Timer(self._spec.config.hang_timeout_s, self._kill_fork_server)
+            watchdog.daemon = True
+            watchdog.start()
             try:
                 channel.send(None, [end.fileno()])
                 pid: int = channel.receive()[0]
@@ -67,7 +67,7 @@ class ForkClient:
                     "cannot start a serving process: the fork server died or did not respond"
                 ) from error
             finally:
-                hangs.cancel()
+                watchdog.cancel()
             return pid
 
     def stop(self) -> None:
@@ -85,6 +85,7 @@ class ForkClient:
         self._channel = channel = server.channel
         if self._stopped:
             self._kill_fork_server()
+
         try:
             if server.is_warming_up:
                 channel.receive()  # if that model failed, so will this one
@@ -96,6 +97,7 @@ class ForkClient:
             response = StartFailed(f"the fork server exited immediately ({error})")
         except Exception as error:  # noqa: BLE001  # whatever pickle raises for what it cannot take
             response = StartFailed(f"{type(error).__name__}: {error}")
+
         if isinstance(response, StartFailed):
             self._discard_fork_server()
             hint = _OWN_FUNCTIONS if self._spec.features.computed else ""

@@ -37,12 +37,12 @@ def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children as soon as they exit
         return None
 
-    def run_child(own: ProcessChannel) -> None:
+    def run_child(child_channel: ProcessChannel) -> None:
         spec = specs[-1]
         if spec.is_only_process:
-            SoleChild(own, spec).run()
+            SoleChild(child_channel, spec).run()
         else:
-            ServingChild(own, spec).run()
+            ServingChild(child_channel, spec).run()
 
     serve_forks(prepare, run_child, channel)
 

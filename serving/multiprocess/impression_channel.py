@@ -47,7 +47,14 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
             try:
                 append(pa.ipc.open_stream(sent).read_next_batch())
             except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
-                error = (OSError if hasattr(rejected, "errno") else ServingError)(str(rejected))
-                error = rejected if isinstance(rejected, PartlyWrittenError) else error
+                error = _error_for_sender(rejected)
             channel.send(error)
     channel.shutdown()
+
+
+def _error_for_sender(error: Exception) -> Exception:
+    """Return a picklable error of the same meaning. The sender retries only after a fault of the disk."""
+    if isinstance(error, PartlyWrittenError):
+        return error
+    is_disk_fault = hasattr(error, "errno")
+    return OSError(str(error)) if is_disk_fault else ServingError(str(error))

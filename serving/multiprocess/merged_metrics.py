@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.server.request_counts import RequestCounts
 
-_ADDED = ("counter", "histogram")
-_OF_LIVE = tuple(
+_ADDITIVE_TYPES = ("counter", "histogram")
+_GAUGES_OF_LIVE_MODEL = tuple(
     f"trilith_replica_{name}"
     for name in ("staleness_seconds", "newest_event_timestamp_seconds", "rows")
 )
@@ -47,7 +47,9 @@ class MergedMetrics:
         """Replace the stored metrics of a child process. is_live: Whether it holds the live model."""
         counted = _additive_samples(metrics)
         self._live_metrics = {
-            metric.name: metric for metric in metrics if is_live and metric.name in _OF_LIVE
+            metric.name: metric
+            for metric in metrics
+            if is_live and metric.name in _GAUGES_OF_LIVE_MODEL
         }
         with self._lock:
             self._live_totals[process] = counted
@@ -71,18 +73,19 @@ class MergedMetrics:
 
     def collect(self) -> Iterator[Metric]:
         self.refresh()
-        own = list(self._own.collect())
-        total = _additive_samples(own)
+        own_metrics = list(self._own.collect())
+        total = _additive_samples(own_metrics)
         with self._lock:
             for counted in (*self._live_totals.values(), self._exited_totals):
                 total.update(counted)
-        for metric in own:
-            if metric.type not in _ADDED:
+
+        for metric in own_metrics:
+            if metric.type not in _ADDITIVE_TYPES:
                 yield self._live_metrics.get(metric.name, metric)
                 continue
             merged = Metric(metric.name, metric.documentation, metric.type)
             names = {sample.name for sample in metric.samples}
-            names |= {metric.name + end for end in ("_total", "_bucket", "_count", "_sum")}
+            names |= {metric.name + suffix for suffix in ("_total", "_bucket", "_count", "_sum")}
             for (name, labels), value in total.items():
                 if name in names:
                     merged.add_sample(name, dict(labels), value)
@@ -94,7 +97,7 @@ def _additive_samples(metrics: Iterable[Metric]) -> Counter[_Key]:
         {
             (sample.name, tuple(sorted(sample.labels.items()))): sample.value
             for metric in metrics
-            if metric.type in _ADDED
+            if metric.type in _ADDITIVE_TYPES
             for sample in metric.samples
             if not sample.name.endswith("_created")
         }

@@ -42,6 +42,8 @@ from trilith.serving.replica.row_store import shared_store_factories
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.base.clock import Clock
     from trilith.base.rpc.web_server import WebServer
     from trilith.ps.deletions import Deletions
@@ -91,6 +93,7 @@ class MultiprocessServer:
     Start and stop it from a single thread.
     """
 
+    # The lower bound of the time after which a silent process is killed.
     _least_hung_s = 0.0
 
     def __init__(
@@ -107,6 +110,7 @@ class MultiprocessServer:
             raise ValueError(
                 "serving from several processes requires the replica's rows to be in shared memory"
             )
+
         self.config = config
         self.metrics = ServingMetrics(predictor.replica)
         self._merged = MergedMetrics(self.metrics.registry)
@@ -114,12 +118,14 @@ class MultiprocessServer:
         self._clock = clock
         self._impressions = impressions
         self._orphaned_s = orphaned_s
+
         self._port: BoundPort | None = None
         self._http_port: BoundPort | None = None
         self._fork_server: ForkClient | None = None
         self._page: WebServer | None = None
         self._instances = [ProcessSlot(number) for number in range(config.processes or 1)]
         self._threads: list[threading.Thread] = []
+
         self._changed = threading.Condition()
         self._newest: ShardSet | None = None
         self._fault: str | None = None
@@ -152,7 +158,7 @@ class MultiprocessServer:
     def pids(self) -> list[int]:
         """The process IDs of the running request-serving processes."""
         with self._changed:
-            return [instance.process.pid for instance in self._instances if instance.process]
+            return [slot.process.pid for slot in self._instances if slot.process]
 
     @property
     def fork_server_pid(self) -> int | None:
@@ -161,9 +167,7 @@ class MultiprocessServer:
     @property
     def serving_count(self) -> int:
         with self._changed:
-            return sum(
-                instance.process.is_serving for instance in self._instances if instance.process
-            )
+            return sum(slot.process.is_serving for slot in self._instances if slot.process)
 
     def request_counts(self) -> RequestCounts:
         """Return the Predict request counts of all processes, as of about a second ago."""
@@ -178,18 +182,20 @@ class MultiprocessServer:
             self._reserve_ports()
             self._fork_server = ForkClient(self._build_process_spec(self.port))
             atexit.register(self.stop, 0.0)
+
             self._start_thread(self._publish_loop)
             self._start_thread(self._kill_hung_processes)
             self._predictor.withdrawals.on_change = self._wake_publisher
             self._predictor.replica.set_change_listener(self._set_newest_version)
-            for instance in self._instances:
-                self._start_thread(self._supervise_process, instance)
+            for slot in self._instances:
+                self._start_thread(self._supervise_process, slot)
+
             with self._changed:
-                are_there = self._changed.wait_for(
-                    lambda: self._fault or all(instance.has_begun for instance in self._instances),
+                have_started = self._changed.wait_for(
+                    lambda: self._fault or all(slot.has_begun for slot in self._instances),
                     START_S,
                 )
-                if self._fault or not are_there:
+                if self._fault or not have_started:
                     raise ServerStartError(
                         self._fault or "timed out waiting for the serving processes to start"
                     )
@@ -210,16 +216,18 @@ class MultiprocessServer:
             self._stopping = True
             self._changed.notify_all()
         self._broadcast(Stop(grace_s))
+
         until_s = self._clock.monotonic_s() + grace_s + _END_S
         until_s += 0.0 if self._impressions is None else _FLUSH_S
         with self._changed:
             self._changed.wait_for(
-                lambda: not any(instance.process for instance in self._instances),
+                lambda: not any(slot.process for slot in self._instances),
                 until_s - self._clock.monotonic_s(),
             )
-            for instance in self._instances:
-                if instance.process is not None:
-                    instance.process.kill()
+            for slot in self._instances:
+                if slot.process is not None:
+                    slot.process.kill()
+
         if self._fork_server is not None:
             self._fork_server.stop()
         for thread in self._threads:
@@ -231,7 +239,7 @@ class MultiprocessServer:
             if port is not None:
                 port.release()
         atexit.unregister(self.stop)
-        return all(instance.has_finished for instance in self._instances)
+        return all(slot.has_finished for slot in self._instances)
 
     def _reserve_ports(self) -> None:
         """Reserve the server's ports. Raises PortUnavailableError or ServerStartError."""
@@ -272,24 +280,25 @@ class MultiprocessServer:
             orphaned_s=self._orphaned_s,
         )
 
-    def _start_thread(self, work: object, *args: object) -> None:
-        thread = threading.Thread(target=work, args=args, name="answering", daemon=True)  # type: ignore[arg-type]
+    def _start_thread(self, work: Callable[..., None], *args: object) -> None:
+        thread = threading.Thread(target=work, args=args, name="answering", daemon=True)
         self._threads.append(thread)
         thread.start()
 
     # Each process slot has its own supervising thread.
 
-    def _supervise_process(self, instance: ProcessSlot) -> None:
+    def _supervise_process(self, slot: ProcessSlot) -> None:
         """Run one serving process, and restart it with backoff whenever it exits, until shutdown."""
         failures = 0
         while True:
             begun_s = self._clock.monotonic_s()
             try:
-                self._run_process_once(instance)
+                self._run_process_once(slot)
             except (ServerStartError, OSError) as error:
                 self._record_fault(str(error))
             if self._stopping:
                 return
+
             lasted_s = self._clock.monotonic_s() - begun_s
             failures = 0 if lasted_s >= _LASTING_S else failures + 1
             logger.warning("a serving process of %s exited; starting a replacement", self.target)
@@ -297,20 +306,22 @@ class MultiprocessServer:
                 wait_s = _DELAYS.delay_after(failures) if failures > 1 else 0.0
                 self._changed.wait_for(lambda: self._stopping, wait_s)
 
-    def _run_process_once(self, instance: ProcessSlot) -> None:
+    def _run_process_once(self, slot: ProcessSlot) -> None:
         """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
         assert self._fork_server is not None  # noqa: S101  # start() has made it
-        channel, theirs = ProcessChannel.pair()
+        channel, child_end = ProcessChannel.pair()
         try:
-            with theirs:
-                process = ServingProcess(self._fork_server.fork(theirs), channel)
+            with child_end:
+                process = ServingProcess(self._fork_server.fork(child_end), channel)
         except BaseException:
             channel.shutdown()
             raise
+
         with self._changed:
-            instance.process = process
+            slot.process = process
             self._initialize_process(process)
             self._changed.notify_all()
+
         try:
             if self._stopping:
                 channel.send(Stop(0.0))
@@ -319,16 +330,16 @@ class MultiprocessServer:
                 for file in files:
                     self._start_impression_writer(file)
                 process.heard_s = None
-                self._on_message(instance, process, message)
+                self._on_message(slot, process, message)
                 process.heard_s = self._stopwatch_s
         except EOFError:
-            if not instance.has_begun and self._fault is None:
+            if not slot.has_begun and self._fault is None:
                 self._record_fault("a serving process exited while starting")
         finally:
             with self._changed:
-                instance.process = None
+                slot.process = None
                 self._changed.notify_all()
-            self._merged.retire_process(instance.number)
+            self._merged.retire_process(slot.number)
             channel.shutdown()
 
     def _initialize_process(self, process: ServingProcess) -> None:
@@ -337,44 +348,41 @@ class MultiprocessServer:
     def _start_impression_writer(self, file: int) -> None:
         """Start a thread that writes the impressions that arrive on a socket."""
         assert self._impressions is not None  # noqa: S101  # otherwise no process sends a socket
-        given = ProcessChannel(socket.socket(fileno=file)), self._impressions.append
+        arguments = ProcessChannel(socket.socket(fileno=file)), self._impressions.append
         threading.Thread(
-            target=write_impressions, args=given, name="impressions", daemon=True
+            target=write_impressions, args=arguments, name="impressions", daemon=True
         ).start()
 
-    def _on_message(self, instance: ProcessSlot, process: ServingProcess, message: object) -> None:
+    def _on_message(self, slot: ProcessSlot, process: ServingProcess, message: object) -> None:
         match message:
             case ProcessStarted():
                 with self._changed:
-                    instance.has_begun = True
+                    slot.has_begun = True
                     self._changed.notify_all()
             case StartFailed(reason):
                 self._record_fault(reason)
             case FirstModelReceived():
                 process.is_serving = True
-                if isinstance(self._port, SharedPort) and self.serving_count == len(
-                    self._instances
-                ):
+                are_all_serving = self.serving_count == len(self._instances)
+                if are_all_serving and isinstance(self._port, SharedPort):
                     self._port.mark_ready()
             case MetricsReport(metrics):
-                self._merged.update_process(instance.number, metrics)
+                self._merged.update_process(slot.number, metrics)
             case Stopped(finished):
-                instance.has_finished = finished
+                slot.has_finished = finished
 
     def _kill_hung_processes(self) -> None:
         """Kill serving processes that have gone silent. Their supervising threads start replacements."""
-        attention = Stopwatch(self._clock, _PULSE_S)
+        stopwatch = Stopwatch(self._clock, _PULSE_S)
         hung_s = max(self.config.hang_timeout_s, self._least_hung_s)
         while True:
             with self._changed:
                 if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 2):
                     return
-                serving = [
-                    child
-                    for instance in self._instances
-                    if (child := instance.process) and child.is_serving
-                ]
-            self._stopwatch_s = attention.elapsed_s()
+                running = [slot.process for slot in self._instances if slot.process]
+                serving = [process for process in running if process.is_serving]
+
+            self._stopwatch_s = stopwatch.elapsed_s()
             for process in serving:
                 heard_s = process.heard_s
                 if heard_s is not None and self._stopwatch_s - heard_s >= hung_s:
@@ -404,11 +412,12 @@ class MultiprocessServer:
 
     def _removal_lists(self) -> list[Withdrawals | Deletions]:
         deleted = self._predictor.deleted
-        return [self._predictor.withdrawals.current, *([deleted.deletions] if deleted else [])]
+        withdrawals = self._predictor.withdrawals.current
+        return [withdrawals, deleted.deletions] if deleted else [withdrawals]
 
     def _stale_processes(self) -> list[ServingProcess]:
         """Return the serving processes that lack the newest model version, withdrawals or deletions."""
-        running = [instance.process for instance in self._instances if instance.process]
+        running = [slot.process for slot in self._instances if slot.process]
         lists = [] if self._newest is None else self._removal_lists()
         return [
             process
@@ -425,6 +434,7 @@ class MultiprocessServer:
                     return
                 newest = self._newest
                 behind = self._stale_processes()
+
             assert newest is not None  # noqa: S101  # otherwise no process is behind
             is_sent = self._send_version(newest, behind)
             with self._changed:
@@ -436,18 +446,19 @@ class MultiprocessServer:
         """Send a model version to these processes. Return False if some must be tried again."""
         reported, files = describe_shared_shards(newest, [process.reported for process in behind])
         try:
-            parcel = SharedPayload(ServedSet(reported))
+            payload = SharedPayload(ServedSet(reported))
         except OSError:  # this process is short of files or memory
             return False
+
         lists = self._removal_lists()
         sent = [
-            all(map(process.send_list, lists)) and process.send_shards(newest, parcel, files)
+            all(map(process.send_list, lists)) and process.send_shards(newest, payload, files)
             for process in behind
         ]
         return all(sent)
 
     def _broadcast(self, message: object) -> None:
         with self._changed:
-            running = [instance.process for instance in self._instances if instance.process]
+            running = [slot.process for slot in self._instances if slot.process]
         for process in running:
             process.try_send(message)

@@ -48,12 +48,13 @@ def describe_shared_shards(
     known: The set that each recipient has. Dense weights that all of them have are left out.
     The caller must not close the descriptors. Raises TypeError if a table is not in shared memory.
     """
-    reported: list[SharedShard] = []
+    descriptions: list[SharedShard] = []
     files: dict[int, int] = {}
-    for end, shard in [
-        *((None, shard) for shard in shards.loaded_shards()),
-        *shards.interim.items(),
-    ]:
+    by_end_bucket: list[tuple[int | None, ReplicaShard]] = [
+        (None, shard) for shard in shards.loaded_shards()
+    ]
+    by_end_bucket += shards.interim.items()
+    for end_bucket, shard in by_end_bucket:
         rows: dict[str, SharedRows] = {}
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
@@ -62,13 +63,18 @@ def describe_shared_shards(
                 table = _pickled_tables[store] = pickle.dumps(store.table)
             rows[name] = SharedRows(table, store.memory.number, store.memory.capacity_rows)
             files[store.memory.number] = store.memory.fd
-        is_known = end is None and all(_has_dense(before, shard) for before in known)
-        reported.append(SharedShard(rows, None if is_known else shard.dense, shard.version, end))
-    return reported, files
+
+        is_known = end_bucket is None and all(_has_dense(before, shard) for before in known)
+        descriptions.append(
+            SharedShard(rows, None if is_known else shard.dense, shard.version, end_bucket)
+        )
+    return descriptions, files
 
 
 def _has_dense(shards: ShardSet | None, shard: ReplicaShard) -> bool:
-    return shards is not None and any(own.dense is shard.dense for own in shards.loaded_shards())
+    return shards is not None and any(
+        other.dense is shard.dense for other in shards.loaded_shards()
+    )
 
 
 class AttachedRows:
@@ -85,7 +91,7 @@ class AttachedRows:
         interim: dict[int, ReplicaShard] = {}
         stores: dict[str, TableStores] = {}
         for shard in reported:
-            here: dict[str, RowReader] = {}
+            tables: dict[str, RowReader] = {}
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)
                 if reader is None:
@@ -94,14 +100,16 @@ class AttachedRows:
                     stride = table.row_format.stride
                     memory = RowMemory.attach_readonly(file, rows.capacity_rows, stride)
                     reader = RowReader(table, memory)
-                here[name] = readers[rows.memory] = reader
+                tables[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(reader.table)
+
             dense = self._dense[shard.version.shard] if shard.dense is None else shard.dense
-            attached = ReplicaShard(TableReaders(here), dense, shard.version)
+            attached = ReplicaShard(TableReaders(tables), dense, shard.version)
             if shard.end_bucket is None:
                 shards.append(attached)
             else:
                 interim[shard.end_bucket] = attached
+
         self._readers = readers
         self._dense = [shard.dense for shard in shards]
         return ShardSet(tuple(shards), stores, make_shard_router(len(shards)), interim)

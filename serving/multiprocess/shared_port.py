@@ -35,17 +35,20 @@ class BoundPort:
         self._claims = ExitStack()
         if port and only_if_free:
             return
+
         stop_startup_server(host, port)
         name = host.strip("[]")
         try:
-            found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-            for family, kind, protocol, _, address in found[:1]:
-                listener = socket.socket(family, kind, protocol)
-                self._sockets.append(listener)
-                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                listener.bind(address)
-            self.port = self._sockets[0].getsockname()[1]
+            addresses = socket.getaddrinfo(
+                name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+            family, kind, protocol, _, address = addresses[0]
+            listener = socket.socket(family, kind, protocol)
+            self._sockets.append(listener)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            listener.bind(address)
+            self.port = listener.getsockname()[1]
         except (OSError, UnicodeError) as error:
             self.release()
             raise PortUnavailableError(explain_bind_failure(host, port, error)) from error

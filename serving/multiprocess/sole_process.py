@@ -139,8 +139,10 @@ class SoleProcessServer(MultiprocessServer):
         """Return the child's models, once it serves the model version that this process has."""
         self._poll_child()
         models = self._state.models
-        own = model_status(self._predictor, models.models[0].answers if models.models else 0)
-        return replace(models, models=(own, *models.models[1:]))
+        # The job's own model comes first. Only its count of responses is taken from the child.
+        response_count = models.models[0].answers if models.models else 0
+        own_status = model_status(self._predictor, response_count)
+        return replace(models, models=(own_status, *models.models[1:]))
 
     # Talking to the child.
 
@@ -153,20 +155,21 @@ class SoleProcessServer(MultiprocessServer):
 
     def _poll_child(self, timeout_s: float = _POLL_S) -> bool:
         """Wait until the child has handled all messages so far and reported its state. Return whether it has."""
-        [instance] = self._instances
+        [slot] = self._instances
         with self._changed:
             self._changed.wait_for(lambda: self._stopping or not self._stale_processes(), timeout_s)
-            process, number = instance.process, next(self._polls)
+            process = slot.process
+            number = next(self._polls)
         if process is None or not process.try_send(Poll(number)):
             return False
         with self._changed:
             self._changed.wait_for(
-                lambda: self._state.poll >= number or instance.process is not process, timeout_s
+                lambda: self._state.poll >= number or slot.process is not process, timeout_s
             )
             return self._state.poll >= number
 
     def _send_and_wait(self, message: object) -> None:
-        """Send an order, and wait until the child has carried it out. Raises ServerStartError."""
+        """Send a command, and wait until the child has run it. Raises ServerStartError."""
         self._broadcast(message)
         if not self._poll_child(START_S) and (self._fault or not self._stopping):
             raise ServerStartError(self._fault or "the serving process exited while starting")
@@ -189,13 +192,11 @@ class SoleProcessServer(MultiprocessServer):
             if process.reported or not self.is_loading_external_model
         ]
 
-    def _on_message(self, instance: ProcessSlot, process: ServingProcess, message: object) -> None:
+    def _on_message(self, slot: ProcessSlot, process: ServingProcess, message: object) -> None:
         match message:
             case ProcessState():
                 is_live_own = message.models.live in ("", self._predictor.name)
-                self._merged.update_process(
-                    instance.number, message.metrics, is_live=not is_live_own
-                )
+                self._merged.update_process(slot.number, message.metrics, is_live=not is_live_own)
                 with self._changed:
                     self._state = message
                     self._changed.notify_all()
@@ -215,4 +216,4 @@ class SoleProcessServer(MultiprocessServer):
                     self._stopping = True
                     self._changed.notify_all()
             case _:
-                super()._on_message(instance, process, message)
+                super()._on_message(slot, process, message)

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The leaders of a new shard set start one after another. A failing store is retried less often.
-_FROM_LEADERS, _FROM_STORE = RetryDelays(0.2, 0.2), RetryDelays(0.2, 5.0)
+_FROM_LEADERS = RetryDelays(first_s=0.2, max_s=0.2)
+_FROM_STORE = RetryDelays(first_s=0.2, max_s=5.0)
 
 
 class Changeover:
@@ -76,10 +77,10 @@ class Changeover:
             return
         is_first = self.fault is None
         self.fault = f"{type(error).__name__}: {error}"
-        what = "the held checkpoint"
+        target = "the held checkpoint"
         if self.receiver is not None:
-            what = f"{self.receiver.routing_table.shard_count} shard(s)"
+            target = f"{self.receiver.routing_table.shard_count} shard(s)"
         if not isinstance(error, PsError):
-            logger.error("cannot switch to %s yet; will retry", what, exc_info=error)
+            logger.error("cannot switch to %s yet; will retry", target, exc_info=error)
         elif is_first:
-            logger.warning("cannot switch to %s yet; will retry: %s", what, error)
+            logger.warning("cannot switch to %s yet; will retry: %s", target, error)

@@ -39,6 +39,7 @@ class DeletedRows:
         self._keys: U64 = np.empty(0, np.uint64)
         self.fids = self._keys
         self.deletions = NO_DELETIONS
+        # The tables from which all deleted rows have been removed.
         self._clean = WeakSet[ShardTables]()
 
     def add(self, features: FeatureSpec, deletions: Deletions) -> None:
@@ -52,18 +53,21 @@ class DeletedRows:
         return np.where(is_among(fids, self.fids), fids ^ np.uint64(STRANGER_SALT), fids)
 
     def replace_in_batch(self, batch: Batch, spec: FeatureSpec) -> Batch:
+        """Return the batch with unseen IDs in place of the deleted ones, and of all features derived from them."""
         if not is_among(PackedColumns.pack(batch.columns, batch.size).fids, self.fids).any():
             return batch
+
         columns = {
             name: replace(column, fids=self.replace_in_fids(column.fids))
             for name, column in batch.columns.items()
         }
         for name, source in computed_id_sources(spec):
-            given = batch.columns[name]
-            is_derived = is_among(batch.columns[source].fids, self.fids).repeat(given.lengths)
-            is_derived &= ~is_missing(given.fids)
-            columns[name].fids[is_derived] = given.fids[is_derived] ^ np.uint64(STRANGER_SALT)
+            computed = batch.columns[name]
+            is_derived = is_among(batch.columns[source].fids, self.fids).repeat(computed.lengths)
+            is_derived &= ~is_missing(computed.fids)
+            columns[name].fids[is_derived] = computed.fids[is_derived] ^ np.uint64(STRANGER_SALT)
         crosses = {f.name: f.cross_fids(columns) for f in spec.features if isinstance(f, Cross)}
+
         dense = batch.dense.copy()
         for number, source in ids_read_as_numbers(spec):
             is_deleted = is_among(batch.columns[source].fids, self.fids)
@@ -71,16 +75,19 @@ class DeletedRows:
         return replace(batch, columns=columns | crosses, dense=dense)
 
     def replace_in_fields(self, ids: FieldIds, spec: FeatureSpec) -> FieldIds | None:
-        """Return a request's IDs with strangers, or None if its numbers need replace_in_batch()."""
+        """Replace a request's deleted IDs by unseen ones. Return None if its numbers need replace_in_batch()."""
         if not is_among(ids.entries.fids, self.fids).any():
             return ids
         if any(ids_read_as_numbers(spec)):
             return None
-        given = ids.columns(ids.order.tolist(), repeat=True)
+
+        # Expand the request to a batch, replace the IDs there, and collapse the shared fields again.
+        repeated = ids.columns(ids.order.tolist(), repeat=True)
         size = ids.size
-        batch = Batch(size, given, np.empty((size, 0), np.float32), np.zeros(size, np.int64))
+        batch = Batch(size, repeated, np.empty((size, 0), np.float32), np.zeros(size, np.int64))
         by_name = self.replace_in_batch(batch, spec).columns
-        columns = [by_name[spec.layout.field_names[at]] for at in ids.order]
+
+        columns = [by_name[spec.layout.field_names[index]] for index in ids.order]
         columns[: ids.shared] = [column.slice(slice(0, 1)) for column in columns[: ids.shared]]
         entries = replace(ids.entries, fids=np.concatenate([column.fids for column in columns]))
         return ids._replace(entries=entries)
@@ -89,7 +96,10 @@ class DeletedRows:
         """Return a model update without the deleted rows."""
         tables = dict(block.tables)
         for name, rows in block.tables.items():
-            if len(self._keys) and (is_deleted := is_among(rows.fids, self._keys)).any():
+            if not len(self._keys):
+                break
+            is_deleted = is_among(rows.fids, self._keys)
+            if is_deleted.any():
                 kept = np.flatnonzero(~is_deleted)
                 tables[name] = select_rows(rows, kept, np.arange(rows.removed.size))
         return replace(block, tables=tables)

@@ -7,6 +7,7 @@ event time, which makes the rounding identical on every replica.
 
 from __future__ import annotations
 
+import math
 from enum import Enum
 from typing import TYPE_CHECKING
 
@@ -20,8 +21,10 @@ if TYPE_CHECKING:
 _INT8_STEPS = 127.0
 _LARGEST_HALF = 65_504.0
 _Q2_13_STEPS = 2.0**13
-_Q2_13_LEAST, _Q2_13_MOST = -32_767.0, 32_767.0
+_Q2_13_LEAST = -32_767.0
+_Q2_13_MOST = 32_767.0
 _Q2_13_NAN = -32_768
+# 2^64 over the golden ratio. It and the constants of _hashed_uniforms() are those of SplitMix64.
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -43,8 +46,8 @@ class Encoding(Enum):
         if self is Encoding.FLOAT32:
             return width
         if self is Encoding.INT8:
-            return -(-(layout.SCALE_BYTES + width) // 4)
-        return -(-width // 2)
+            return math.ceil((layout.SCALE_BYTES + width) / 4)
+        return math.ceil(width / 2)
 
     def encode(self, weights: F32, fids: U64, last_seen_s: U32) -> U32:
         """Encode weights (float32[n, width]) as uint32[n, words(width)], preserving NaN.
@@ -53,11 +56,13 @@ class Encoding(Enum):
         """
         if self is Encoding.FLOAT32:
             return np.ascontiguousarray(weights).view(np.uint32)
+
         n, width = weights.shape
         words = np.zeros((n, self.word_count(width)), dtype=np.uint32)
         if self is Encoding.FLOAT16:
             words.view(np.float16)[:, :width] = np.clip(weights, -_LARGEST_HALF, _LARGEST_HALF)
         elif self is Encoding.INT8:
+            # A row is its scale as a bfloat16, followed by each weight as a multiple of that scale.
             scales = _round_up_to_bfloat16(np.abs(weights).max(axis=1) / np.float32(_INT8_STEPS))
             words.view(np.uint16)[:, 0] = scales.view(np.uint32) >> 16
             with np.errstate(invalid="ignore"):

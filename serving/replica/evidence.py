@@ -55,13 +55,13 @@ def add_evidence_tables(
     tables: Mapping[str, TableDelta], uncertain: Mapping[str, TableSpec]
 ) -> dict[str, TableDelta]:
     """Return `tables` plus uncertainty data, derived from optimizer state, for each table in `uncertain`."""
-    found = dict(tables)
+    extended = dict(tables)
     for name, spec in uncertain.items():
         rows = tables.get(name)
         if rows is not None:
             evidence = spec.optimizer.evidence(rows.state)
             assert evidence is not None  # noqa: S101  # evidence_table_spec() ensures this
-            found[evidence_table_name(name)] = replace(
+            extended[evidence_table_name(name)] = replace(
                 rows, weights=evidence[:, None], state=rows.state[:, :0]
             )
-    return found
+    return extended

@@ -77,10 +77,12 @@ class Follower(StartStopContext):
         self._poll_s = poll_s
         self._delays = delays or RetryDelays()
         self._is_current = is_current
+
         self._changed = threading.Condition()
         self._woken = False
         self._stopping = False
         self._thread: threading.Thread | None = None
+
         self._bases_read = 0
         self._failures = 0
         self._failures_in_a_row = 0
@@ -133,15 +135,16 @@ class Follower(StartStopContext):
             # One read of each shard per round, so that a busy shard does not delay the others.
             for shard in tuple(behind):
                 try:
-                    step = self._apply_next_blocks(shard)
+                    newly_applied = self._apply_next_blocks(shard)
                 except Exception as error:  # noqa: BLE001  # raised below, once all were tried
                     self._log_error(shard, error)
                     traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
                     errors.append(error)
-                    step = 0
-                applied += step
-                if step == 0:
+                    newly_applied = 0
+                applied += newly_applied
+                if newly_applied == 0:
                     behind.remove(shard)
+
         if errors:
             raise errors[0]
         return applied
@@ -159,6 +162,7 @@ class Follower(StartStopContext):
         cursor = self._replica.cursor(shard)
         if cursor is None:
             return self._reload_base(shard)
+
         applied = 0
         try:
             for block in self._receiver.read(shard, cursor.epoch, generation=cursor.generation):
@@ -189,6 +193,7 @@ class Follower(StartStopContext):
                         min(self._delays.delay_after(self._moved_in_a_row), _MOVED_DELAY_S)
                     )
                     continue
+
                 self._failures += 1
                 self._failures_in_a_row += 1
                 self._last_error = f"{type(error).__name__}: {error}"
@@ -229,6 +234,7 @@ def replica_status(
     progress = None if follower is None else follower.status()
     if progress is not None and progress.failures_in_a_row:
         fault = progress.last_error
+
     return ReplicaStatus(
         address=address,
         ready=stats.ready,

@@ -50,10 +50,11 @@ class LayerVersions:
 
     def check(self, block: Block) -> None:
         """Raise ForeignBlockError if a model update builds on layers that the replica has not received."""
-        known = self._received.get(block.shard)
-        if known is None or block.base or block.lacks_layers:
+        previous = self._received.get(block.shard)
+        if previous is None or block.base or block.lacks_layers:
             return
-        if known.is_behind and known.weights.keys() - block.dense.keys():
+        is_partial = not previous.weights.keys() <= block.dense.keys()
+        if previous.is_behind and is_partial:
             raise ForeignBlockError(
                 f"shard {block.shard}: version {block.epoch} builds on layers that this replica lacks"
             )
@@ -61,31 +62,42 @@ class LayerVersions:
     def receive(self, block: Block, shards: ShardSet) -> ShardSet:
         """Record a model update that was just applied to `shards`, and return them with the layers to serve."""
         shard = shards.shards[block.shard]
-        known = self._received.get(block.shard)
+        previous = self._received.get(block.shard)
         assert shard is not None  # noqa: S101  # the update has loaded it
-        has_new_leader = known is not None and known.version.generation != block.generation
-        if known and block.lacks_layers:
-            known.is_behind = True
+        has_new_leader = previous is not None and previous.version.generation != block.generation
+
+        if previous and block.lacks_layers:
+            previous.is_behind = True
             # Only merged updates still have layers here, and their version is unknown.
-            self.requests += bool(block.dense)
+            if block.dense:
+                self.requests += 1
         else:
             new = _ShardLayers(
                 shard.dense, block.sealed_us, block.sealed_us, shard.version, block.positions
             )
             new.is_restored = has_new_leader
-            if known and not block.base and block.dense:
-                new.weights = {**known.weights, **{key: shard.dense[key] for key in block.dense}}
-            elif known and not block.base:
-                new.weights, new.first_us = known.weights, known.first_us
-                new.is_restored = known.is_restored
+            if previous and not block.base:
+                if block.dense:  # the update has only the layers that changed
+                    new.weights = {
+                        **previous.weights,
+                        **{key: shard.dense[key] for key in block.dense},
+                    }
+                else:  # the previous layers belong to this version too
+                    new.weights = previous.weights
+                    new.first_us = previous.first_us
+                    new.is_restored = previous.is_restored
             self._received[block.shard] = new
+
         if len(self._received) == len(shards):
             if self._have_one_version():
                 return self.serve_received(shards)
-            self.requests += block.base or (has_new_leader and bool(block.dense))
+            # These layers came outside a regular sync, so the other shards will not send matching ones.
+            if block.base or (has_new_leader and block.dense):
+                self.requests += 1
+
         # A replica that has no other layers serves these once it has waited too long to become ready.
         if self.sealed_us is None:
-            self._served = {number: own.weights for number, own in self._received.items()}
+            self._served = {number: layers.weights for number, layers in self._received.items()}
         return self._with_served(shards)
 
     def reset(self, shards: ShardSet) -> None:
@@ -96,25 +108,31 @@ class LayerVersions:
             )
             for number, shard in enumerate(shards.loaded_shards())
         }
-        self.requests += not self._have_one_version()
+        if not self._have_one_version():
+            self.requests += 1
         self.serve_received(shards)
 
     def serve_received(self, shards: ShardSet) -> ShardSet:
         """Return the shards with the newest layers of each."""
-        self._served = {number: own.weights for number, own in self._received.items()}
-        self.sealed_us = min(own.version.sealed_us for own in self._received.values())
+        self._served = {number: layers.weights for number, layers in self._received.items()}
+        self.sealed_us = min(layers.version.sealed_us for layers in self._received.values())
         return self._with_served(shards)
 
     def _have_one_version(self) -> bool:
-        layers = list(self._received.values())
-        is_same_time = max(own.first_us for own in layers) <= min(own.last_us for own in layers)
-        if is_same_time and len({own.is_restored for own in layers if own.weights}) <= 1:
+        """Return whether all shards' layers belong to one version, by their times or else by their stream offsets."""
+        received = list(self._received.values())
+        latest_start_us = max(layers.first_us for layers in received)
+        earliest_end_us = min(layers.last_us for layers in received)
+        is_partly_restored = len({layers.is_restored for layers in received if layers.weights}) > 1
+        if latest_start_us <= earliest_end_us and not is_partly_restored:
             return True
-        positions = layers[0].positions
-        return positions is not None and all(own.positions == positions for own in layers)
+
+        positions = received[0].positions
+        return positions is not None and all(layers.positions == positions for layers in received)
 
     def _with_served(self, shards: ShardSet) -> ShardSet:
         for shard in shards.loaded_shards():
-            if shard.dense is not (served := self._served[shard.version.shard]):
+            served = self._served[shard.version.shard]
+            if shard.dense is not served:
                 shards = shards.with_shard(replace(shard, dense=served))
         return shards

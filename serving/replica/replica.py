@@ -34,8 +34,9 @@ if TYPE_CHECKING:
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.shard_set import Owner
 
+# How long a loaded replica waits to catch up with training before it serves anyway.
 # A lost leader or its successor is normally back within this time.
-_NEWS_S = 15.0
+_CATCH_UP_TIMEOUT_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,17 +126,20 @@ class Replica:
         self._prepare = prepare
         self._layers = LayerVersions() if paces_layers else None
         self.deleted: DeletedRows | None = None
+
         self._window = StalenessWindow(4_096)
         self._apply_lock = threading.Lock()
         self.blocks_applied = 0
         self._ignored_count = self._loading_rows = 0
         self.synced = SyncTotals()
+
         self._ready = threading.Event()
         self._ready_callbacks: list[Callable[[], None]] = []
         self._on_change: Callable[[ShardSet], None] | None = None
         # Until it has caught up, a complete replica may be as old as the last checkpoint.
         self._awaits_catch_up = awaits_catch_up
         self._complete_since_s: float | None = None
+
         # Whether the coordinator is holding back model updates, and the checkpoint that was loaded for that.
         self.is_held = False
         self.held_at: Cursor | None = None
@@ -184,11 +188,15 @@ class Replica:
                 return
             if self._layers is not None and self._layers.sealed_us is None:
                 is_current = False
-            if not is_current and self._clock.monotonic_s() - self._complete_since_s < _NEWS_S:
+            if (
+                not is_current
+                and self._clock.monotonic_s() - self._complete_since_s < _CATCH_UP_TIMEOUT_S
+            ):
                 return
+
             self._awaits_catch_up = False
-            became_ready = self._publish(self._published.shards)
-        for callback in became_ready:
+            ready_callbacks = self._publish(self._published.shards)
+        for callback in ready_callbacks:
             callback()
 
     @property
@@ -198,8 +206,8 @@ class Replica:
 
     def row_readers(self, table: str) -> list[RowReader]:
         """Return the current row readers of a table, one per shard."""
-        found = (tables.readers[table] for tables in self._published.shards.tables())
-        return [reader for reader in found if isinstance(reader, RowReader)]
+        readers = (tables.readers[table] for tables in self._published.shards.tables())
+        return [reader for reader in readers if isinstance(reader, RowReader)]
 
     def version(self) -> ModelVersion:
         """Return the served model version, which consists of the version of each loaded shard."""
@@ -281,18 +289,20 @@ class Replica:
             if self.ready and self._on_change is not None:
                 self._on_change(self._published.shards)
 
-    def _apply_block(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
+    def _apply_block(self, block: Block, update: Callable[[ShardSet], ShardSet]) -> bool:
         with self._apply_lock:
             shards = self._published.shards
             if not shards.should_apply(block, self.model):
                 self._ignored_count += 1
                 return False
+
             if self._layers is None:
-                shards = changed(shards)
+                shards = update(shards)
             else:
                 self._layers.check(block)
-                shards = self._layers.receive(block, changed(shards))
-            became_ready = self._publish(shards)
+                shards = self._layers.receive(block, update(shards))
+            ready_callbacks = self._publish(shards)
+
             self.blocks_applied += 1
             if not block.base:
                 self.synced = self.synced.with_block(block)
@@ -300,7 +310,8 @@ class Replica:
                 staleness_s = (self._clock.now_us() - block.ingest_us) / 1e6
                 is_history = current_stream_stage(block.positions) == "history"
                 self._window.record(staleness_s, block.shard, is_history=is_history)
-        for callback in became_ready:
+
+        for callback in ready_callbacks:
             callback()
         return True
 
@@ -325,6 +336,7 @@ class Replica:
         The first shard needs no check, because nothing changes until it has loaded.
         """
         for pieces in bases()[1:] if self.ready else ():
+            # This reads the pieces and discards them.
             deque(pieces, maxlen=0)
         return bases()
 
@@ -344,7 +356,8 @@ class Replica:
         shards = ShardSet((None,) * len(bases), stores, make_shard_router(len(bases)))
         for number, pieces in enumerate(bases):
             loaded, _ = load_shard(self.model, number, self._prepare_pieces(pieces), stores)
-            yield (shards := shards.with_shard(loaded))
+            shards = shards.with_shard(loaded)
+            yield shards
 
     def _prepare_pieces(self, pieces: Iterable[Block]) -> Iterator[Block]:
         try:
@@ -372,8 +385,8 @@ class Replica:
                 shards = self._published.shards.with_reloaded_shards(shards)
             else:
                 return
-            became_ready = self._publish(shards)
-        for callback in became_ready:
+            ready_callbacks = self._publish(shards)
+        for callback in ready_callbacks:
             callback()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
@@ -393,6 +406,7 @@ class Replica:
         """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""
         if self.deleted is not None:
             self.deleted.remove_from(shards)
+
         before = self._published
         present = shards.loaded_shards()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}
@@ -400,6 +414,7 @@ class Replica:
         is_whole = len(present) == len(shards) and self._needed <= dense.keys()
         if is_whole and self._complete_since_s is None:
             self._complete_since_s = self._clock.monotonic_s()
+
         after = _PublishedState(
             shards=shards,
             dense=dense,
@@ -407,10 +422,12 @@ class Replica:
             ready=before.ready or (is_whole and not self._awaits_catch_up),
         )
         self._published = after
+
         if after.ready and self._on_change is not None:
             self._on_change(shards)
-        due: list[Callable[[], None]] = []
-        if after.ready and not before.ready:
-            self._ready.set()
-            due, self._ready_callbacks = self._ready_callbacks, due
-        return due
+        if before.ready or not after.ready:
+            return []
+        self._ready.set()
+        ready_callbacks = self._ready_callbacks
+        self._ready_callbacks = []
+        return ready_callbacks

@@ -62,6 +62,7 @@ class LeaderReplication:
         self._connect = connect
         self._store = store
         self._checkpoints = checkpoints
+
         # The checkpoint to serve while updates are held, whether or not it has loaded yet.
         self._held_at: Cursor | None = None
         self._lock = threading.RLock()
@@ -92,19 +93,24 @@ class LeaderReplication:
         with self._lock:
             if self._stopped or not routing_table.shard_count:
                 return
+
             # Set this before following new leaders, which would otherwise deliver the held updates.
             self._was_publishing = self._publishing
-            self._publishing, self._replica.is_held = publishing, not publishing
-            known = self._routing_table
-            if known is not None and routing_table.version <= known.version:
-                routing_table = known
+            self._publishing = publishing
+            self._replica.is_held = not publishing
+
+            known_table = self._routing_table
+            if known_table is not None and routing_table.version <= known_table.version:
+                routing_table = known_table
             self._routing_table = routing_table
+
             checkpoint = None if publishing or self._checkpoints is None else checkpoint
-            is_new = checkpoint != self._held_at
-            if is_new:
+            has_checkpoint_changed = checkpoint != self._held_at
+            if has_checkpoint_changed:
                 self._pin_checkpoint(checkpoint)
-            if checkpoint is None and (is_new or routing_table is not known):
+            if checkpoint is None and (has_checkpoint_changed or routing_table is not known_table):
                 self._apply_routing_table(routing_table)
+
             upcoming = None if self._changeover is None else self._changeover.receiver
             for receiver in filter(None, (self._receiver, upcoming)):
                 if publishing:
@@ -151,6 +157,7 @@ class LeaderReplication:
         if receiver is not None and receiver.routing_table.shard_count == routing_table.shard_count:
             receiver.set_routing_table(routing_table)
             return
+
         self._cancel_changeover()
         if not self._replica.has_shard_count(routing_table.shard_count):
             receiver = self._new_receiver(routing_table)
@@ -205,6 +212,7 @@ class LeaderReplication:
         with self._lock:
             if self._stopped or self._changeover is not change:
                 return
+
             receiver = self._receiver
             follower = self.follower
             if receiver is not None:
@@ -215,10 +223,12 @@ class LeaderReplication:
                     "cannot switch to the new shards yet: the replica is still applying an update from "
                     "the old shards"
                 )
+
             self._replica.switch(shards)  # 2
             self.follower = None
             if not all(shards.shards):
                 return
+
             self._receiver = change.receiver
             self._changeover = None
             self._replica.held_at = self._held_at

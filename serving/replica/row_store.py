@@ -6,7 +6,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -102,11 +102,13 @@ class ServingTable:
     @property
     def row_bytes(self) -> int:
         """The memory of one row, with its share of an index that is two thirds full."""
+        # A word has 4 bytes, and an index entry has 8.
         return 4 * self.row_format.stride + 12
 
     @property
     def row_format(self) -> layout.RowFormat:
         """The memory layout of a row."""
+        # A row has its key, then its last event time if it can expire, and then its weights.
         weights_at = layout.KEY_WORDS + self.spec.has_ttl
         return layout.RowFormat(
             stride=weights_at + self.encoding.word_count(self.spec.width),
@@ -129,6 +131,16 @@ class ServingTable:
             policies.init_scale,
             policies.seed,
         )
+
+
+def _index_lines(index_word: int) -> int:
+    """Return the number of cache lines in a table's index, given the word layout.INDEX of its header."""
+    return index_word & layout.LINES_MASK
+
+
+def _index_buffer(index_word: int) -> int:
+    """Return which of a table's two index buffers is in use."""
+    return (index_word >> layout.LINES_BITS) & 1
 
 
 class _Scratch(threading.local):
@@ -165,6 +177,7 @@ class RowReader:
             self, table, RowMemory.create_private(table.capacity_rows, table.row_format.stride)
         )
         self._arrays.header[:] = state["header"]
+        # A table has two more slots than rows (row_memory).
         if state["header"][layout.NEXT_SLOT] > self.memory.capacity_rows + 2:
             raise TableFullError(table.spec.name, self.memory.capacity_rows)
         for part, saved in zip(self._used_views(), state["parts"], strict=True):
@@ -175,9 +188,9 @@ class RowReader:
         header = self._arrays.header
         entries = self._arrays.entries
         word = int(header[layout.INDEX])
-        begin = (word >> layout.LINES_BITS & 1) * (entries.size // 2)
+        begin = _index_buffer(word) * (entries.size // 2)
         return [
-            entries[begin : begin + (word & layout.LINES_MASK) * layout.PLACES],
+            entries[begin : begin + _index_lines(word) * layout.PLACES],
             self._arrays.words[: int(header[layout.NEXT_SLOT]) * self._form.stride],
         ]
 
@@ -203,6 +216,11 @@ class RowReader:
         return out, int(missing)
 
 
+class _Scan(NamedTuple):
+    index_word: int
+    write_count: int
+
+
 class RowChanges:
     """Detects the changed rows of one feature by comparing the table index with a copy. Not thread-safe."""
 
@@ -211,23 +229,27 @@ class RowChanges:
         self._slot = slot
         self._form = reader.table.row_format
         self._seen: U64 = np.empty(0, np.uint64)
-        # The index word and the write count at the last two scans.
-        self._last_scans = [(-1, -1)] * 2
+        self._last_scans = [_Scan(-1, -1)] * 2
 
     def take_changed_fids(self) -> U64:
         """Return the feature IDs written since the last call. The first call or an index rebuild yields all."""
         arrays = self._reader.memory.arrays
         form = self._form
         word = int(arrays.header[layout.INDEX])
-        now = word, self._reader.write_count
+        now = _Scan(word, self._reader.write_count)
         # Require two equal scans, because a write is counted before it becomes visible.
         if self._last_scans == [now, now]:
             return self._seen[:0]
-        if word != self._last_scans[1][0]:
-            self._seen = np.zeros((word & layout.LINES_MASK) * layout.PLACES, np.uint64)
-        self._last_scans = [self._last_scans[1], now]
-        out = np.empty_like(self._seen)
-        return out[: search.changed_fids(arrays, form, word, self._slot, self._seen, out)]
+
+        previous = self._last_scans[-1]
+        is_rebuilt = word != previous.index_word
+        if is_rebuilt:
+            self._seen = np.zeros(_index_lines(word) * layout.PLACES, np.uint64)
+        self._last_scans = [previous, now]
+
+        changed = np.empty_like(self._seen)
+        count = search.changed_fids(arrays, form, word, self._slot, self._seen, changed)
+        return changed[:count]
 
 
 class TableStore(RowReader):
@@ -249,9 +271,11 @@ class TableStore(RowReader):
         header = self._arrays.header
         encoded = as_kernel_input(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
         fids = as_fids(fids)
+
+        # The kernel stops when the index is full, and resumes after it has grown.
         done = 0
         while True:
-            most = max_index_entries(int(header[layout.INDEX]) & layout.LINES_MASK)
+            max_entries = max_index_entries(_index_lines(int(header[layout.INDEX])))
             done = int(
                 writing.upsert_rows(
                     self._arrays,
@@ -260,7 +284,7 @@ class TableStore(RowReader):
                     as_kernel_input(last_seen_s),
                     encoded,
                     done,
-                    most,
+                    max_entries,
                     self.memory.capacity_rows,
                 )
             )
@@ -282,7 +306,7 @@ class TableStore(RowReader):
 
     def reserve_rows(self, rows: int) -> None:
         """Grow the index to its final size at once, rather than step by step."""
-        if index_lines_for_rows(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
+        if index_lines_for_rows(rows) > _index_lines(int(self._arrays.header[layout.INDEX])):
             self._grow_index(rows, spare=_SPARE_AFTER_BASE)
 
     def _grow_index(self, rows: int, spare: float = _SPARE) -> None:
@@ -292,7 +316,7 @@ class TableStore(RowReader):
         writing.rebuild_index(
             self._arrays, self._form, index_lines_for_rows(int(rows * (1 + spare)))
         )
-        self.memory.discard(old >> layout.LINES_BITS & 1, old & layout.LINES_MASK)
+        self.memory.discard(_index_buffer(old), _index_lines(old))
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,7 +338,9 @@ class TableStores:
 def shared_store_factories(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
     """Return the store factories that use shared memory."""
     return {
-        name: made for name, made in stores.items() if isinstance(made, TableStores) and made.shared
+        name: factory
+        for name, factory in stores.items()
+        if isinstance(factory, TableStores) and factory.shared
     }
 
 
@@ -325,8 +351,10 @@ def make_store_factories(
     tables: dict[str, TableSpec] = {
         table.name: table for s in specs for table in s.tables if table.is_served
     }
-    beside = [evidence_table_spec(table) for table in tables.values() if table.serves_evidence]
-    tables |= {table.name: table for table in beside}
+    evidence_tables = [
+        evidence_table_spec(table) for table in tables.values() if table.serves_evidence
+    ]
+    tables |= {table.name: table for table in evidence_tables}
     return {
         name: TableStores(ServingTable(spec, specs[0].seed), shared)
         for name, spec in tables.items()

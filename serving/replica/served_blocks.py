@@ -61,14 +61,13 @@ def replication_selection(
     specs: Sequence[ShardSpec], buckets: BucketRange | None = None
 ) -> Selection:
     """Return the tables, optimizer state columns and ID ranges that a replica requests from the shards."""
-    columns = {
-        table.name: (table.optimizer.evidence_column(table.state_width),)
-        if table.serves_evidence
-        else ()
-        for spec in specs
-        for table in spec.tables
-        if table.is_served
-    }
+    columns: dict[str, tuple[int, ...]] = {}
+    for spec in specs:
+        for table in spec.tables:
+            if table.is_served and table.serves_evidence:
+                columns[table.name] = (table.optimizer.evidence_column(table.state_width),)
+            elif table.is_served:
+                columns[table.name] = ()
     return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
 
 
@@ -80,14 +79,11 @@ def make_block_preprocessor(
 ) -> Callable[[Block], Block]:
     """Return the function that preprocesses each model update before a replica applies it."""
     offsets = [] if make_model is None else Pipeline.from_model(make_model()).offsets
-    uncertain = {
-        table.name: table for spec in specs for table in spec.tables if table.serves_evidence
-    }
-    # A store that is followed may not have been migrated yet.
-    widths = {
-        table.name: table.width for spec in specs for table in spec.tables if table.is_state_table
-    }
-    unserved = {table.name for spec in specs for table in spec.tables if not table.is_served}
+    table_specs = [table for spec in specs for table in spec.tables]
+    uncertain = {table.name: table for table in table_specs if table.serves_evidence}
+    unserved = {table.name for table in table_specs if not table.is_served}
+    # State rows are padded to these widths, because a followed store may not have been migrated yet.
+    widths = {table.name: table.width for table in table_specs if table.is_state_table}
 
     def preprocess_block(block: Block) -> Block:
         for stage in offsets:

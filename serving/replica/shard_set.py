@@ -81,21 +81,23 @@ class ShardSet:
             )
         if not 0 <= block.shard < len(self):
             raise ForeignBlockError(f"{where}: this replica has shards 0 to {len(self) - 1}")
+
         current = self.shards[block.shard]
         if current is None:
             # A shard's very first block needs no base.
             if not block.base and block.previous_cursor.epoch != 0:
                 raise BlockGapError(block.shard, 1, block.epoch)
             return True
+
         cursor = current.version
-        same = block.generation == cursor.generation
-        if same and block.epoch <= cursor.epoch:
+        is_same_leader = block.generation == cursor.generation
+        if is_same_leader and block.epoch <= cursor.epoch:
             return False
         if block.base and block.generation >= cursor.generation:
             return True
         if block.previous_cursor == (cursor.epoch, cursor.generation):
             return True
-        if same:
+        if is_same_leader:
             raise BlockGapError(block.shard, cursor.epoch + 1, block.previous_cursor.epoch + 1)
         # A restored shard may be older than the served one, so only its base snapshot is reliable.
         raise ForeignBlockError(
@@ -121,14 +123,15 @@ class ShardSet:
             raise TypeError(
                 "cannot apply a model update: the embedding tables are read-only in this process"
             )
+
         tables.apply(block)
         dense.update(_copy_dense(block))
         return self.with_shard(ReplicaShard(tables, dense, ShardVersion.from_block(block)))
 
     def with_shard(self, shard: ReplicaShard) -> ShardSet:
         """Return this set with one shard replaced."""
-        at = shard.version.shard
-        return replace(self, shards=(*self.shards[:at], shard, *self.shards[at + 1 :]))
+        number = shard.version.shard
+        return replace(self, shards=(*self.shards[:number], shard, *self.shards[number + 1 :]))
 
     def with_reloaded_shards(self, new: ShardSet) -> ShardSet:
         """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
@@ -136,11 +139,12 @@ class ShardSet:
         kept = {
             end: shard for end, shard in _shards_by_end_bucket(self).items() if end > max(loaded)
         }
+
         # If the layout stays, each shard reports the version of its rows, so that a mix of versions shows.
-        same = new.shards if len(new) == len(self) else (None,) * len(self)
+        successors = new.shards if len(new) == len(self) else (None,) * len(self)
         emptied = tuple(
             replace(shard, tables=TableReaders({}), version=(other or shard).version)
-            for shard, other in zip(self.loaded_shards(), same, strict=True)
+            for shard, other in zip(self.loaded_shards(), successors, strict=True)
         )
         return replace(self, shards=emptied, interim=loaded | kept)
 
@@ -151,6 +155,7 @@ class ShardSet:
         """
         if table not in self.stores:
             raise UnknownTableError(table, sorted(self.stores))
+
         owners: npt.NDArray[np.integer[Any]]
         if self.interim:
             owners = np.searchsorted(list(self.interim), fid_buckets(fids), side="right")
@@ -158,25 +163,27 @@ class ShardSet:
             return self._loaded_tables(0).readers[table].read(fids)
         else:
             owners = self.owner(fids)
+
         rows: F32 | None = None
         missing = 0
         for shard in range(len(self.interim or self.shards)):
-            here = np.flatnonzero(owners == shard)
-            found, absent = self._loaded_tables(shard).read(table, fids[here])
+            indices = np.flatnonzero(owners == shard)
+            shard_rows, absent = self._loaded_tables(shard).read(table, fids[indices])
             if rows is None:
-                rows = np.empty((len(fids), found.shape[1]), dtype=np.float32)
-            rows[here] = found
+                rows = np.empty((len(fids), shard_rows.shape[1]), dtype=np.float32)
+            rows[indices] = shard_rows
             missing += absent
         assert rows is not None  # noqa: S101  # there is at least one shard
         return rows, missing
 
     def _loaded_tables(self, shard: int) -> TableReaders:
-        found = (tuple(self.interim.values()) if self.interim else self.shards)[shard]
-        if found is None:
+        holders = tuple(self.interim.values()) if self.interim else self.shards
+        holder = holders[shard]
+        if holder is None:
             raise NotReadyError(
                 f"the weights of shard {shard} have not been loaded yet; try again shortly"
             )
-        return found.tables
+        return holder.tables
 
 
 def load_shard(
@@ -188,7 +195,8 @@ def load_shard(
     """
     tables = None
     for piece in pieces:
-        tables = ShardTables(stores) if piece.base else tables
+        if piece.base:  # only the first piece of a snapshot has this flag
+            tables = ShardTables(stores)
         if tables is None or (piece.model, piece.shard) != (model, number):
             raise ForeignBlockError(
                 f"received version {piece.epoch} of shard {piece.shard} of model {piece.model!r}, but "
@@ -197,15 +205,18 @@ def load_shard(
         tables.apply(piece)
     if tables is None:
         raise ForeignBlockError(f"received an empty base snapshot of shard {number} of {model!r}")
+
     trim_heap()  # release the memory used to read the pieces
-    return ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece)), replace(
-        piece, base=True
-    )
+    shard = ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece))
+    return shard, replace(piece, base=True)
 
 
-def _shards_by_end_bucket(of: ShardSet) -> dict[int, ReplicaShard]:
-    pairs = zip(bucket_ranges(len(of)), of.shards, strict=True)
-    return dict(of.interim) or {own.end: replace(shard, dense={}) for own, shard in pairs if shard}
+def _shards_by_end_bucket(shards: ShardSet) -> dict[int, ReplicaShard]:
+    """Return the shards that hold rows, in the form of ShardSet.interim."""
+    if shards.interim:
+        return dict(shards.interim)
+    pairs = zip(bucket_ranges(len(shards)), shards.shards, strict=True)
+    return {buckets.end: replace(shard, dense={}) for buckets, shard in pairs if shard}
 
 
 def _copy_dense(block: Block) -> dict[str, F32]:

@@ -53,9 +53,11 @@ class ShardTables(TableReaders):
         Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
         self._validate_block(block)
-        for table, rows in expected_row_counts(block).items() if block.base else ():
-            for name in self._stores.keys() & {table, evidence_table_name(table)}:
-                self._stores[name].reserve_rows(rows)
+        if block.base:
+            for table, rows in expected_row_counts(block).items():
+                for name in self._stores.keys() & {table, evidence_table_name(table)}:
+                    self._stores[name].reserve_rows(rows)
+
         for table, delta in block.tables.items():
             self.write(table, delta)
         self.advance_clock(block.event_ts_us)
@@ -69,6 +71,7 @@ class ShardTables(TableReaders):
             removed = removed[~np.isin(removed, delta.fids)]
         if len(removed):
             store.remove(removed)
+
         if len(store) == 0:
             store.reserve_rows(len(delta.fids))
         chunk_rows = max(1, _CHUNK_WEIGHTS // store.width)
@@ -95,6 +98,7 @@ class ShardTables(TableReaders):
                     f"shard {block.shard}, epoch {block.epoch}: this replica has no table {table!r} (it "
                     f"has {known}); serve the same job that the shards train"
                 )
+
             wanted = (len(delta.fids), store.width)
             if delta.weights.shape != wanted or delta.weights.dtype != np.float32:
                 raise ShapeError(

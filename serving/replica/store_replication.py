@@ -65,7 +65,7 @@ class StoreReplication:
         If the shard count has changed, the new set replaces the old one shard by shard.
         """
         replica = self._replica
-        (publishing, checkpoint) = self._desired_state
+        publishing, checkpoint = self._desired_state
         replica.is_held = not publishing
         if not publishing:
             if checkpoint is not None and checkpoint != replica.held_at:
@@ -75,6 +75,7 @@ class StoreReplication:
                 )
                 replica.held_at = checkpoint
             return
+
         replica.held_at = None
         shards = self._stored.shard_count()
         if shards is None:
@@ -82,6 +83,7 @@ class StoreReplication:
                 "the store has no checkpoint of this model. Either the job has not written one yet, or "
                 "its features have changed; in that case, remove the model and add it again"
             )
+
         if not self._replica.has_shard_count(shards):
             stored = _StoreReceiver(self._replica, self._stored, shards)
             replica.reshard(replica.verify_snapshots(lambda: list(map(stored.base, range(shards)))))
@@ -116,11 +118,11 @@ class _StoreReceiver:
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
         """Return a shard's next model updates. Raises ForeignBlockError if only a newer snapshot is stored."""
-        at = Cursor(after_epoch, generation)
-        blocks = self._stored.read(shard, self._replica.shard_count, at)
+        cursor = Cursor(after_epoch, generation)
+        blocks = self._stored.read(shard, self._replica.shard_count, cursor)
         if (
             not blocks
-            and self._stored.base(shard, self._replica.shard_count, beyond=at) is not None
+            and self._stored.base(shard, self._replica.shard_count, beyond=cursor) is not None
         ):
             raise ForeignBlockError(
                 f"shard {shard}: no stored update follows version {after_epoch}"
@@ -129,7 +131,7 @@ class _StoreReceiver:
 
     def base(self, shard: int) -> Iterator[Block]:
         """Yield the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
-        found = self._stored.base(shard, self._shards or self._replica.shard_count)
-        if found is None:
+        pieces = self._stored.base(shard, self._shards or self._replica.shard_count)
+        if pieces is None:
             raise NoCheckpointError(f"the store has no complete checkpoint of shard {shard}")
-        yield from found
+        yield from pieces

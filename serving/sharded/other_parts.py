@@ -54,7 +54,9 @@ class OtherParts:
         """
         self.held = held
         self._parts = tuple(parts)
-        self._own_part = next((at for at, part in enumerate(self._parts) if part is None), None)
+        self._own_part = next(
+            (number for number, part in enumerate(self._parts) if part is None), None
+        )
         self._shard_map = even_shard_map(len(self._parts))
         self._rule = rule
         self._cached_version: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
@@ -65,6 +67,8 @@ class OtherParts:
         routes = {
             table: route_fids(ids, self._shard_map, len(self._parts)) for table, ids in fids.items()
         }
+
+        # Start the remote reads first, so that they overlap with the local one.
         requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
@@ -74,22 +78,24 @@ class OtherParts:
                 owned = {name: wanted for name, wanted in owned.items() if wanted.size}
                 if owned:
                     requested.append((part, client, owned, client.begin_read(owned)))
-        nothing = slice(0, 0)
-        here = {
-            name: route.fids[
-                nothing if self._own_part is None else route.shard_slice(self._own_part)
-            ]
-            for name, route in routes.items()
-        }
-        held = self.held.read(here)
+
+        if self._own_part is None:  # the local read still gives the dense weights and the widths
+            local_fids = {name: route.fids[:0] for name, route in routes.items()}
+        else:
+            local_fids = {
+                name: route.fids[route.shard_slice(self._own_part)]
+                for name, route in routes.items()
+            }
+        held = self.held.read(local_fids)
         self._check_version(held.version)
         rows: dict[str, F32] = {}
         unknown = dict(held.unknown)
         for name, route in routes.items():
-            found = held.rows[name]
-            rows[name] = np.empty((len(route.fids), found.shape[1]), np.float32)
+            local_rows = held.rows[name]
+            rows[name] = np.empty((len(route.fids), local_rows.shape[1]), np.float32)
             if self._own_part is not None:
-                rows[name][route.order[route.shard_slice(self._own_part)]] = found
+                rows[name][route.order[route.shard_slice(self._own_part)]] = local_rows
+
         versions = [held.version]
         for part, client, owned, begun in requested:
             try:
@@ -101,14 +107,14 @@ class OtherParts:
                 owned, response.weights, response.unknown, strict=True
             ):
                 route = routes[name]
-                into = rows[name]
-                if len(weights) != owned[name].size * into.shape[1] * into.itemsize:
+                table_rows = rows[name]
+                if len(weights) != owned[name].size * table_rows.shape[1] * table_rows.itemsize:
                     raise ServingError(
                         f"the server for model part {client.part} returned rows of the wrong width for "
                         f"table {name!r}"
                     )
-                read = np.frombuffer(weights, "<f4").reshape(-1, into.shape[1])
-                into[route.order[route.shard_slice(part)]] = read
+                remote_rows = np.frombuffer(weights, "<f4").reshape(-1, table_rows.shape[1])
+                table_rows[route.order[route.shard_slice(part)]] = remote_rows
                 unknown[name] += missing
         return ModelWeights(rows, held.dense, unknown, self._oldest_version(tuple(versions)))
 
@@ -179,9 +185,9 @@ class OtherParts:
         last = self._cached_version
         if last is not None and last[0] == versions:
             return last[1]
-        found = oldest_version(versions)
-        self._cached_version = versions, found
-        return found
+        oldest = oldest_version(versions)
+        self._cached_version = versions, oldest
+        return oldest
 
 
 def _part_error(client: PartClient, error: PredictError) -> ServingError:

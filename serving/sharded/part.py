@@ -35,12 +35,12 @@ class Part:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a part written as "2/4". Raises ConfigError if it is invalid."""
-        found = _WRITTEN.fullmatch(text.strip())
-        if found is None:
+        match = _WRITTEN.fullmatch(text.strip())
+        if match is None:
             raise ConfigError(
                 f"{text!r} is not a valid part; write K/N, such as 2/4 for the second of four"
             )
-        return cls(int(found[1]), int(found[2]))
+        return cls(int(match[1]), int(match[2]))
 
     @property
     def buckets(self) -> BucketRange:

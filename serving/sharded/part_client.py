@@ -99,12 +99,12 @@ class PartClient(ServiceClient):
 
     def _decode_version(self, message: pb.HeldVersion) -> ModelVersion:
         """Convert a version message, returning the same object for equal versions."""
-        written = message.SerializeToString()
-        known = self._versions.get(written)
-        if known is None:
+        serialized = message.SerializeToString()
+        version = self._versions.get(serialized)
+        if version is None:
             if len(self._versions) >= _MOST_VERSIONS:
                 self._versions = {}
-            known = self._versions[written] = ModelVersion(
+            version = self._versions[serialized] = ModelVersion(
                 message.model,
                 tuple(
                     ShardVersion(
@@ -113,4 +113,4 @@ class PartClient(ServiceClient):
                     for number, shard in enumerate(message.shards)
                 ),
             )
-        return known
+        return version

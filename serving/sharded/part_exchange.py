@@ -34,8 +34,11 @@ class PartExchange:
         clock: Clock,
         host: str | None,
     ) -> None:
-        """Create the exchange. access: The credentials that replicas share. config: The Predict server's
-        limits. host: The address at which peers reach this replica, or None for loopback.
+        """Create the exchange.
+
+        access: The credentials that replicas share.
+        config: The Predict server's limits.
+        host: The address at which peers reach this replica, or None for loopback.
         """
         self.part = part
         self._host = host or "127.0.0.1"
@@ -53,26 +56,25 @@ class PartExchange:
                 tokens=(TokenSource(access.token),),
             ),
         )
-        self._rule = rule = SpreadingVersions(replica.model, clock)
+
+        self._rule = SpreadingVersions(replica.model, clock)
         token = ClientToken(access.token)
-        self.weights = OtherParts(
-            replica,
-            [
-                None
-                if number == part.number
-                else PartClient(
-                    Part(number, part.of),
-                    partial(self._part_addresses, number),
-                    rule,
-                    token=token,
-                    tls=access.tls,
-                    clock=clock,
-                    timeout_s=TIMEOUT_S,
-                )
-                for number in range(1, part.of + 1)
-            ],
-            rule,
-        )
+
+        def connect(number: int) -> PartClient:
+            return PartClient(
+                Part(number, part.of),
+                partial(self._part_addresses, number),
+                self._rule,
+                token=token,
+                tls=access.tls,
+                clock=clock,
+                timeout_s=TIMEOUT_S,
+            )
+
+        clients = [
+            None if number == part.number else connect(number) for number in range(1, part.of + 1)
+        ]
+        self.weights = OtherParts(replica, clients, self._rule)
 
     @property
     def address(self) -> str:

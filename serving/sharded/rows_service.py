@@ -49,6 +49,7 @@ class RowsService(pb_grpc.RowsServicer):
                 f"this server holds part {self._part}, not {request.part}/{request.parts}; check the "
                 "addresses of the parts",
             )
+
         try:
             return self._read_requested_rows(request)
         except NotReadyError as error:
@@ -78,21 +79,22 @@ class RowsService(pb_grpc.RowsServicer):
                     "number of 8-byte IDs"
                 )
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
-        found = self._replica.read(fids)
+
+        weights = self._replica.read(fids)
         return pb.ReadRowsResponse(
-            version=self._encode_version(found.version),
+            version=self._encode_version(weights.version),
             tables=[
                 pb.HeldRows(
-                    weights=rows.astype("<f4", copy=False).tobytes(), unknown=found.unknown[table]
+                    weights=rows.astype("<f4", copy=False).tobytes(), unknown=weights.unknown[table]
                 )
-                for table, rows in found.rows.items()
+                for table, rows in weights.rows.items()
             ],
         )
 
     def _encode_version(self, version: ModelVersion) -> pb.HeldVersion:
         """Convert a version to its message, caching the latest."""
-        known, message = self._cached_version
-        if known is not version:
+        cached_version, message = self._cached_version
+        if cached_version is not version:
             message = pb.HeldVersion(
                 model=version.model,
                 shards=[

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,6 +41,11 @@ class OneVersion:
         )
 
 
+class _NewestGeneration(NamedTuple):
+    generation: int
+    first_seen_s: float
+
+
 class SpreadingVersions:
     """A rule that lets the parts of a split model serve different versions, unless one missed a rollback.
 
@@ -53,8 +58,8 @@ class SpreadingVersions:
         self._clock = clock
         self._spreading_s = spreading_s
         self._lock = threading.Lock()
-        # The newest generation and when it was first seen, by (shard count, shard).
-        self._newest: dict[tuple[int, int], tuple[int, float]] = {}
+        # The key is (shard count, shard).
+        self._newest: dict[tuple[int, int], _NewestGeneration] = {}
         self._is_paused = False
 
     def pause(self, *, paused: bool) -> None:
@@ -69,26 +74,27 @@ class SpreadingVersions:
             return _wrong_model_message(version, self._model)
         if self._is_paused:
             return None
+
         for shard in version.shards:
-            place = len(version.shards), shard.shard
-            known = self._newest.get(place)
-            if known is None or shard.generation > known[0]:
-                self._record_generation(place, shard.generation)
-            elif shard.generation < known[0]:
-                left_behind_s = self._clock.monotonic_s() - known[1]
+            key = len(version.shards), shard.shard
+            newest = self._newest.get(key)
+            if newest is None or shard.generation > newest.generation:
+                self._record_generation(key, shard.generation)
+            elif shard.generation < newest.generation:
+                left_behind_s = self._clock.monotonic_s() - newest.first_seen_s
                 if left_behind_s > self._spreading_s:
                     return (
                         f"the part is still at generation {shard.generation} of shard {shard.shard}, "
-                        f"but others have been at {known[0]} for {left_behind_s:.0f} s; check why it "
+                        f"but others have been at {newest.generation} for {left_behind_s:.0f} s; check why it "
                         "gets no updates"
                     )
         return None
 
-    def _record_generation(self, place: tuple[int, int], generation: int) -> None:
+    def _record_generation(self, key: tuple[int, int], generation: int) -> None:
         with self._lock:
-            known = self._newest.get(place)
-            if known is None or generation > known[0]:
-                self._newest[place] = generation, self._clock.monotonic_s()
+            newest = self._newest.get(key)
+            if newest is None or generation > newest.generation:
+                self._newest[key] = _NewestGeneration(generation, self._clock.monotonic_s())
 
 
 def oldest_version(versions: Sequence[ModelVersion]) -> ModelVersion:
@@ -117,8 +123,8 @@ def _version_keys(version: ModelVersion) -> list[tuple[int, int]]:
 
 
 def _format_epoch_range(version: ModelVersion) -> str:
-    found = sorted({shard.epoch for shard in version.shards})
-    return " to ".join(str(epoch) for epoch in (found[0], found[-1])[: len(found)] or ["0"])
+    epochs = sorted({shard.epoch for shard in version.shards})
+    return f"{epochs[0]} to {epochs[-1]}" if len(epochs) > 1 else str(epochs[0])
 
 
 def _wrong_model_message(version: ModelVersion, wanted: str) -> str:
