@@ -49,8 +49,8 @@ def _iter_source_files(package: str) -> Iterator[str]:
 
 def format_fingerprint(fingerprint: str) -> str:
     """Format a code fingerprint for an error message."""
-    found, python, sources = fingerprint.split(" ")
-    return f"trilith {found} on Python {python.removeprefix('py')}, sources {sources}"
+    release, python, sources = fingerprint.split(" ")
+    return f"trilith {release} on Python {python.removeprefix('py')}, sources {sources}"
 
 
 def _base_version() -> str:

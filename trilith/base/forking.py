@@ -55,27 +55,31 @@ def serve_forks(
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     configure_logging()
+
     channel = channel or ProcessChannel(socket.socket(fileno=int(sys.argv[1])))
     with suppress(EOFError):
         sys.path[:], _ = channel.receive()
         while True:
             try:
-                message, ends = channel.receive()
+                message, sockets = channel.receive()
             except (AttributeError, ImportError) as error:
                 message = error
-                ends = []
-            if not ends:
+                sockets = []
+
+            if not sockets:
                 channel.send(prepare(message))
                 gc.collect()
                 gc.freeze()  # otherwise a child's first collection would copy every page with objects
                 continue
+
+            # Reap the children that have exited.
             with suppress(ChildProcessError):
                 while os.waitpid(-1, os.WNOHANG) != (0, 0):
                     pass
             if (pid := os.fork()) == 0:
                 channel.close_after_fork()
-                _run_child(run, ends[0])
-            os.close(ends[0])
+                _run_child(run, sockets[0])
+            os.close(sockets[0])
             channel.send(pid)
 
 

@@ -119,9 +119,13 @@ def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[
 
     A list that is longer than a screen is grouped by key, and only the first three of a large group are shown.
     """
+    if len(lines) <= LINES_SHOWN:
+        return [(line, []) for line in lines]
+
     groups: dict[object, list[T]] = {}
-    for at, line in enumerate(lines):
-        groups.setdefault(key(line) if len(lines) > LINES_SHOWN else at, []).append(line)
+    for line in lines:
+        groups.setdefault(key(line), []).append(line)
+
     shown: list[tuple[T, list[T]]] = []
     for group in groups.values():
         count = REASONS_SHOWN if len(group) > 2 * REASONS_SHOWN else len(group)
@@ -132,9 +136,9 @@ def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[
 
 def limit_reasons(reasons: Iterable[str]) -> list[str]:
     """Return the first three reasons of a problem, followed by the number of the others."""
-    found = list(reasons)
-    more = len(found) - REASONS_SHOWN
-    return [*found[:REASONS_SHOWN], f"and {more:,} more"] if more > 0 else found
+    all_reasons = list(reasons)
+    more = len(all_reasons) - REASONS_SHOWN
+    return [*all_reasons[:REASONS_SHOWN], f"and {more:,} more"] if more > 0 else all_reasons
 
 
 def summarize_reasons(reasons: Iterable[str], separator: str = "; ") -> str:
@@ -148,8 +152,8 @@ def limit_reason_counts(
     """Return the most frequent reasons with their counts, followed by the total of the others."""
     ranked = Counter(counts).most_common()
     if others := [count for _, count in ranked[shown:]]:
-        what = f"one of {len(others):,} other reasons" if others[1:] else "one other reason"
-        ranked[shown:] = [(what, sum(others))]
+        summary = f"one of {len(others):,} other reasons" if len(others) > 1 else "one other reason"
+        ranked[shown:] = [(summary, sum(others))]
     return ranked
 
 

@@ -32,10 +32,12 @@ def deferred_interrupts() -> Iterator[Callable[[], None]]:
             pending[number] = frame
 
     try:
-        for number in _SIGNALS if threading.current_thread() is threading.main_thread() else ():
-            if callable(handler := signal.getsignal(number)):
-                handlers[number] = handler
-                signal.signal(number, defer)
+        if threading.current_thread() is threading.main_thread():  # no other thread gets signals
+            for number in _SIGNALS:
+                handler = signal.getsignal(number)
+                if callable(handler):
+                    handlers[number] = handler
+                    signal.signal(number, defer)
         yield deliver_pending
     finally:
         for replaced, handler in handlers.items():

@@ -21,9 +21,10 @@ def resolve_local_path(text: str, folder: Path | None = None) -> Path:
         raise SpecError("the path is empty; give the path of a file or folder")
     if "\0" in text:
         raise SpecError(f"path {text[:_SHOWN]!r} contains a NUL byte, which is not allowed")
+
     try:
         size = len(text.encode())
-        found = Path(text).expanduser()
+        path = Path(text).expanduser()
     except UnicodeEncodeError as error:
         raise SpecError(
             f"path {text[:_SHOWN]!r} is not valid UTF-8; rename the file or folder"
@@ -34,9 +35,10 @@ def resolve_local_path(text: str, folder: Path | None = None) -> Path:
             f"cannot expand path {text[:_SHOWN]}: the home folder {home[:_SHOWN]} is unknown on this "
             "machine; use an absolute path"
         ) from error
+
     if size > _LONGEST:
         raise SpecError(
             f"path {text[:_SHOWN]}… is {size:,} bytes long, but the limit is {_LONGEST:,}; use a "
             "shorter path"
         )
-    return found if folder is None else folder / found
+    return path if folder is None else folder / path

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _ROOT = Path("/")
+# The unit of /proc/meminfo.
+_KIB = 1_024
+# The value of vm.overcommit_memory at which Linux maps no more than CommitLimit.
+_STRICT_OVERCOMMIT = "2"
 
 
 def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
@@ -26,14 +30,21 @@ def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
     """
     allowed = float(usable_cpus() if affinity is None else affinity)
     for group in _cgroup_folders(root, "cpu"):
-        quota = _read_words(group / "cpu.max") or [
-            *_read_words(group / "cpu.cfs_quota_us"),
-            *_read_words(group / "cpu.cfs_period_us"),
-        ]
-        # "max" or -1 means unlimited.
-        if len(quota) == 2 and quota[0].isdecimal() and int(quota[1]):
-            allowed = min(allowed, int(quota[0]) / int(quota[1]))
+        allowed = min(allowed, _cpu_limit(group))
     return max(1, math.ceil(allowed))
+
+
+def _cpu_limit(group: Path) -> float:
+    """Return the number of CPUs that a cgroup's quota amounts to, or infinity if it has none."""
+    words = _read_words(group / "cpu.max")
+    if not words:  # cgroup v1
+        words = _read_words(group / "cpu.cfs_quota_us") + _read_words(group / "cpu.cfs_period_us")
+    if len(words) != 2:
+        return math.inf
+
+    quota_us, period_us = words
+    is_limited = quota_us.isdecimal() and int(period_us) != 0  # "max" or -1 means unlimited
+    return int(quota_us) / int(period_us) if is_limited else math.inf
 
 
 def free_memory_fraction(root: Path = _ROOT) -> float:
@@ -56,35 +67,39 @@ def memory_limit_bytes(root: Path = _ROOT) -> int:
 
 def mapped_bytes(root: Path = _ROOT) -> int:
     """Return the address space that this process has mapped, or 0 if it is unknown."""
-    return sum(map(int, _read_words(root / "proc/self/statm")[:1])) * resource.getpagesize()
+    page_counts = _read_words(root / "proc/self/statm")
+    return int(page_counts[0]) * resource.getpagesize() if page_counts else 0
 
 
 def address_space_limit(root: Path = _ROOT) -> int | None:
     """Return the bytes that `ulimit -v`, `ulimit -d` and strict overcommit let this process map, or None."""
     limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    if _read_words(root / "proc/sys/vm/overcommit_memory") == ["2"]:
-        limits.append(_read_counters(root / "proc/meminfo").get("CommitLimit:", 0) << 10)
+    if _read_words(root / "proc/sys/vm/overcommit_memory") == [_STRICT_OVERCOMMIT]:
+        limits.append(_read_counters(root / "proc/meminfo").get("CommitLimit:", 0) * _KIB)
     return min(set(limits) - {0, resource.RLIM_INFINITY}, default=None)
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the total bytes of the machine, and of each cgroup that limits this process."""
     machine = _read_counters(root / "proc/meminfo")
-    if total := machine.get("MemTotal:", 0):
-        yield machine.get("MemAvailable:", total) << 10, total << 10
+    total_kib = machine.get("MemTotal:", 0)
+    if total_kib:
+        yield machine.get("MemAvailable:", total_kib) * _KIB, total_kib * _KIB
+
     for group in _cgroup_folders(root, "memory"):
-        of_group = _read_counters(group / "memory.stat")
+        stats = _read_counters(group / "memory.stat")
         # Above memory.high, a process is throttled. The hierarchical limit includes invisible parents.
         files = ("memory.max", "memory.high", "memory.limit_in_bytes")
         limits = [
             int(word) for file in files for word in _read_words(group / file) if word.isdecimal()
         ]
-        limits.append(of_group.get("hierarchical_memory_limit", 0))
+        limits.append(stats.get("hierarchical_memory_limit", 0))
         limit = min(filter(None, limits), default=0)
+
         used = _read_words(group / "memory.current") or _read_words(group / "memory.usage_in_bytes")
         # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
-        if used and 0 < limit < total << 10:
-            cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
+        if used and 0 < limit < total_kib * _KIB:
+            cached = stats.get("total_inactive_file", stats.get("inactive_file", 0))
             yield limit - int(used[0]) + cached, limit
 
 
@@ -103,10 +118,12 @@ def _cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
+
         # A container often sees its own group as the root, regardless of the group's name.
         inside = PurePosixPath(name.strip("/"))
         # cgroup v2 has one tree. v1 has one per controller or group of controllers.
-        for tree in {controllers and controller, controllers}:
+        trees = {controller, controllers} if controllers else {""}
+        for tree in trees:
             for group in (inside, *inside.parents):
                 yield root / "sys/fs/cgroup" / tree / group
 

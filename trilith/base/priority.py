@@ -53,7 +53,8 @@ def renice_process_below_serving() -> None:
     if not _own_process:
         return
     _exempt.append(ThreadPoolExecutor(1, "launcher"))
-    for thread in {*thread_names()} - {start_at_serving_priority(threading.get_native_id)}:
+    launcher_thread = start_at_serving_priority(threading.get_native_id)
+    for thread in thread_names().keys() - {launcher_thread}:
         lower_priority(_LEARNING, thread)
         set_batch_policy(thread, on=True)  # it then does not preempt a request when it wakes up
 

@@ -32,13 +32,17 @@ _CREDENTIALS = "3i"
 
 
 class SharedPayload:
-    """A value serialized to an in-memory file, which can be sent to any number of processes."""
+    """A value serialized to an in-memory file, which can be sent to any number of processes.
+
+    The file has the number of parts and their sizes as int64, and then the aligned parts: the pickle and its arrays.
+    """
 
     def __init__(self, value: object) -> None:
         buffers: list[pickle.PickleBuffer] = []
         head = pickle.dumps(value, protocol=5, buffer_callback=buffers.append)
         parts = [memoryview(head), *(buffer.raw() for buffer in buffers)]
         sizes = np.array([len(parts), *(part.nbytes for part in parts)], dtype=np.int64)
+
         self.file = memory_file("trilith-parcel")
         with open(self.file, "wb", closefd=False) as file:  # it has no path
             file.write(sizes.tobytes())
@@ -53,21 +57,22 @@ class SharedPayload:
 
 
 def _load_payload(file: int) -> Any:
-    """Deserialize the value in a Parcel's in-memory file. Arrays are mapped copy-on-write."""
+    """Deserialize the value in a SharedPayload's file. Arrays are mapped copy-on-write."""
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
     count = int.from_bytes(whole[:8], "little")
     sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
-    at = 8 * (1 + count)
+
+    offset = 8 * (1 + count)
     parts = []
     for size in sizes.tolist():
-        at = _align_offset(at)
-        parts.append(whole[at : at + size])
-        at += size
+        offset = _align_offset(offset)
+        parts.append(whole[offset : offset + size])
+        offset += size
     return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301  # sent by another Trilith process
 
 
-def _align_offset(at: int) -> int:
-    return -(-at // _ALIGNED_BYTES) * _ALIGNED_BYTES
+def _align_offset(offset: int) -> int:
+    return -(-offset // _ALIGNED_BYTES) * _ALIGNED_BYTES
 
 
 def socket_creator_pid(end: socket.socket) -> int:
@@ -102,10 +107,10 @@ class ProcessChannel:
 
         If the channel is full and `wait` is False, return False instead of blocking.
         """
-        parcel = value if isinstance(value, SharedPayload) else SharedPayload(value)
+        payload = value if isinstance(value, SharedPayload) else SharedPayload(value)
         flags = socket.MSG_NOSIGNAL | (0 if wait else socket.MSG_DONTWAIT)
         try:
-            rights = array("i", [parcel.file, *files])
+            rights = array("i", [payload.file, *files])
             # Not socket.send_fds, which ignores flags.
             self._end.sendmsg([b"\0"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)], flags)
         except BlockingIOError:
@@ -122,11 +127,12 @@ class ProcessChannel:
             raise EOFError from error
         if not data:
             raise EOFError
-        parcel, *others = files
+
+        payload, *others = files
         try:
-            return _load_payload(parcel), others
+            return _load_payload(payload), others
         finally:
-            os.close(parcel)
+            os.close(payload)
 
     def wait_closed(self) -> None:
         """Block until the other process has exited or ended the channel. Any thread may call this."""

@@ -27,6 +27,7 @@ _SECRET_NAME = re.compile(
     r"token|passw|pwd|secret|credential|signature|auth|(?:access|api|private|account)[-_ ]?key",
     re.IGNORECASE,
 )
+# Matches a secret's name with the separator after it, and then the rest of the text.
 _ASSIGNED = re.compile(
     rf"""((?:{_SECRET_NAME.pattern})[\w-]{{0,40}}["']?(?:\s{{0,9}}[:=]\s{{0,9}}|\s))(.+)""",
     re.IGNORECASE | re.DOTALL,
@@ -40,27 +41,31 @@ def redact_url(url: str) -> str:
 
     This errs toward hiding too much, because a password may contain / or @, and the final @ may be missing.
     """
-    found = _URL.fullmatch(url)
-    if found is None:
+    match = _URL.fullmatch(url)
+    if match is None:
         return f"{HIDDEN}@{url.rpartition('@')[2]}" if is_malformed_credential_url(url) else url
-    scheme = found[1]
-    rest = found[2]
-    place, mark, query = rest.partition("?")
-    authority = place.partition("/")[0]
-    if "@" in authority or (":" in authority and "@" in rest):
-        _, _, behind = rest.rpartition("@")
-        place, mark, query = behind.partition("?")
-        place = f"{HIDDEN}@{place}"
-    elif not authority.startswith("[") and ":" in authority:
+
+    scheme = match[1]
+    rest = match[2]
+    location, question_mark, query = rest.partition("?")
+    authority = location.partition("/")[0]
+    has_credentials = "@" in authority or (":" in authority and "@" in rest)
+    is_ipv6 = authority.startswith("[")
+    if has_credentials:
+        _, _, after_credentials = rest.rpartition("@")
+        location, question_mark, query = after_credentials.partition("?")
+        location = f"{HIDDEN}@{location}"
+    elif ":" in authority and not is_ipv6:
         host, _, port = authority.partition(":")
-        if not _PORT.fullmatch(port):
+        if not _PORT.fullmatch(port):  # it may be a password without the final @
             return f"{scheme}{host}:{HIDDEN}"
-    if not mark:
-        return f"{scheme}{place}"
+
+    if not question_mark:
+        return f"{scheme}{location}"
     if "=" not in query:  # in a path, ? is a glob wildcard
         query = HIDDEN if scheme.lower().startswith(_WEB) else query
-        return f"{scheme}{place}?{query}"
-    return scheme + place + _PARAMETER.sub(rf"\1{HIDDEN}", f"?{query}")
+        return f"{scheme}{location}?{query}"
+    return scheme + location + _PARAMETER.sub(rf"\1{HIDDEN}", f"?{query}")
 
 
 def redact_text(text: str, *secrets: str) -> str:
@@ -94,10 +99,11 @@ def url_secrets(url: str) -> tuple[str, ...]:
     shown = redact_url(url)
     if shown == url:
         return ()
+
     _, _, rest = url.partition("://")
     user = rest.rpartition("@")[0]
     parts = {user, *user.split(":"), *(value for _, value in _PARAMETER.findall(url))}
     if shown.endswith(HIDDEN):  # the @ is missing, or the query has no parameter name
-        parts |= {rest.partition(sign)[2] for sign in ":?"}
+        parts |= {rest.partition(separator)[2] for separator in ":?"}
     parts |= {unquote(part) for part in parts}
     return tuple(part for part in parts if len(part) >= _LEAST_SECRET)

@@ -50,15 +50,15 @@ def key(
     scope: Required for a top-level key. A key of a top-level section may override the section's scope.
     more: Bounds and other arguments for pydantic.Field.
     """
-    about = {"description": description, "examples": [*examples], "scope": scope, **more}
+    metadata = {"description": description, "examples": [*examples], "scope": scope, **more}
     if name is not None:
-        about["alias"] = name
+        metadata["alias"] = name
     return dataclasses.field(
         default=default,
         default_factory=default_factory,
         repr=repr,
         kw_only=kw_only,
-        metadata=about,
+        metadata=metadata,
     )
 
 
@@ -83,17 +83,20 @@ def _build_section_schema(cls: type, source: object, handler: Any) -> Any:
     from pydantic_core import PydanticCustomError, core_schema
 
     del source
-    form = _build_keys_dataclass(cls)
+    keys_class = _build_keys_dataclass(cls)
 
-    def construct_section(found: object) -> object:
+    def construct_section(validated: object) -> object:
         try:
             return cls(
-                **{field.name: getattr(found, field.name) for field in dataclasses.fields(form)}
+                **{
+                    field.name: getattr(validated, field.name)
+                    for field in dataclasses.fields(keys_class)
+                }
             )
         except TrilithError as error:
             raise PydanticCustomError("whole_message", "{text}", {"text": str(error)}) from error
 
-    schema = handler.generate_schema(form)
+    schema = handler.generate_schema(keys_class)
     return core_schema.no_info_after_validator_function(construct_section, schema)
 
 
@@ -105,16 +108,19 @@ def _build_keys_dataclass(cls: Any) -> Any:
         field.kw_only = True  # otherwise pydantic lists positional fields first
         if "is_tag" in field.metadata:
             field.default = dataclasses.MISSING
+
     name = getattr(cls, "schema_name", cls.__name__)
-    form = dataclasses.make_dataclass(
+    keys_class = dataclasses.make_dataclass(
         name, [(field.name, field.type, field) for field in keys], init=False, repr=False, eq=False
     )
-    form.__module__, form.__doc__ = cls.__module__, cls.__doc__
+    keys_class.__module__ = cls.__module__
+    keys_class.__doc__ = cls.__doc__
+
     # Some pydantic releases omit a dataclass's docstring from the schema.
-    reported = {"description": cleandoc(cls.__doc__)}
-    config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": reported}
-    form.__pydantic_config__ = config  # type: ignore[attr-defined]
-    return form
+    schema_extra = {"description": cleandoc(cls.__doc__)}
+    config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": schema_extra}
+    keys_class.__pydantic_config__ = config  # type: ignore[attr-defined]
+    return keys_class
 
 
 def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
@@ -176,6 +182,7 @@ def to_seconds(value: object) -> float:
             seconds = parse_duration(value)
         except ValueError:
             seconds = -1.0
+
     if not seconds >= 0:
         raise _validation_error(
             "duration", "it should be a duration such as 250ms, 30s, 5m, 6h, 7d, or seconds"

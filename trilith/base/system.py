@@ -17,12 +17,18 @@ from typing import Any
 IS_LINUX = sys.platform == "linux"
 
 # Linux's constants that some Python builds lack. Other systems give these numbers other meanings.
-_MAP_NORESERVE, _MADV_POPULATE_WRITE, _MFD_CLOEXEC, _PR_SET_PDEATHSIG = 0x4000, 23, 1, 1
+_MAP_NORESERVE = 0x4000
+_MADV_POPULATE_WRITE = 23
+_MFD_CLOEXEC = 1
+_PR_SET_PDEATHSIG = 1
 _MADV_HUGEPAGE = 14
+
 _MAP_FIXED = 0x10  # on Linux, macOS and the BSDs
 _ANONYMOUS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+
 # Fields of /proc/PID/stat, counted after the program name, which may contain spaces and parentheses.
-_STATE, _START_TICKS = 0, 19
+_STATE = 0
+_START_TICKS = 19
 
 
 @cache
@@ -59,21 +65,28 @@ def discard_pages(address: int, size: int, *, shared: bool = False) -> bool:
     """Free whole pages of anonymous memory, or of a `shared` memory file. Return whether they are now zero."""
     pages = ctypes.c_void_p(address), ctypes.c_size_t(size)
     if IS_LINUX:
-        return not libc_function("madvise")(
-            *pages, mmap.MADV_REMOVE if shared else mmap.MADV_DONTNEED
-        )
+        advice = mmap.MADV_REMOVE if shared else mmap.MADV_DONTNEED
+        return not libc_function("madvise")(*pages, advice)
+
     # Elsewhere, MADV_DONTNEED keeps the contents, so map new pages over the old ones.
-    how = mmap.PROT_READ | mmap.PROT_WRITE, _ANONYMOUS | _MAP_FIXED, -1, ctypes.c_int64(0)
-    return bool(libc_function("mmap", ctypes.c_void_p)(*pages, *how) == address)
+    protection = mmap.PROT_READ | mmap.PROT_WRITE
+    no_file = -1, ctypes.c_int64(0)  # the descriptor and the offset
+    mapped = libc_function("mmap", ctypes.c_void_p)(
+        *pages, protection, _ANONYMOUS | _MAP_FIXED, *no_file
+    )
+    return bool(mapped == address)
 
 
 def memory_file(name: str) -> int:
     """Create a file that has no path and exists only in memory. Raises OSError."""
     # Python builds for old versions of glibc, such as conda-forge's, have no os.memfd_create.
     create = libc_function("memfd_create") if IS_LINUX else None
-    fd: int = create(name.encode(), _MFD_CLOEXEC) if create else -1
+    if not create:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    fd: int = create(name.encode(), _MFD_CLOEXEC)
     if fd < 0:
-        code = ctypes.get_errno() if create else errno.ENOSYS
+        code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     return fd
 
@@ -95,7 +108,11 @@ def sync_file(fd: int, *, data_only: bool = False) -> None:
         except OSError as error:
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
-    (os.fdatasync if data_only and hasattr(os, "fdatasync") else os.fsync)(fd)
+
+    if data_only and hasattr(os, "fdatasync"):
+        os.fdatasync(fd)
+    else:
+        os.fsync(fd)
 
 
 def sync_folder(path: Path) -> None:
@@ -165,6 +182,7 @@ def boot_and_namespace_ids() -> tuple[str, str]:
         if sysctl := libc_function("sysctlbyname"):
             sysctl(b"kern.bootsessionuuid", uuid, ctypes.byref(size), None, ctypes.c_size_t(0))
         return uuid.value.decode() or os.uname().nodename, sys.platform
+
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return boot, str(Path("/proc/self/ns/pid").readlink())

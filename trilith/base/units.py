@@ -65,10 +65,10 @@ def timestamp_us(at: datetime) -> int:
 
 def parse_size(text: str) -> int:
     """Parse a size such as "500MB" or "1.5 TiB" into bytes. Raises ValueError if invalid."""
-    found = _SIZE.fullmatch(text)
-    if found is None:
+    match = _SIZE.fullmatch(text)
+    if match is None:
         raise ValueError(f"{text!r} is not a size; use a value such as 500MB or 20GiB")
-    return round(float(found[1]) * _SIZE_UNITS[found[2]])
+    return round(float(match[1]) * _SIZE_UNITS[match[2]])
 
 
 def format_size(n_bytes: int) -> str:

@@ -43,7 +43,7 @@ class WatchedFiles:
         return [path.read_bytes() for path in self._paths]
 
     def _file_stamps(self) -> tuple[_Stamp, ...]:
-        found = (path.stat() for path in self._paths)
+        stats = (path.stat() for path in self._paths)
         return tuple(
-            (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, _requested) for stat in found
+            (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, _requested) for stat in stats
         )

@@ -51,19 +51,19 @@ _UNKNOWN_HOST = re.compile(r"errors resolving (?P<host>[^\s:]+):")
 
 def is_host_port(text: str) -> bool:
     """Return whether a string is host:port (or [IPv6]:port) rather than a store URL or path."""
-    found = _HOST_PORT.fullmatch(text)
-    return found is not None and int(found[2]) <= 65_535
+    match = _HOST_PORT.fullmatch(text)
+    return match is not None and int(match[2]) <= 65_535
 
 
 def explain_connection_failure(details: str) -> str | None:
     """Explain a connection failure from gRPC's error details. Return None for any other error."""
-    if found := _UNKNOWN_HOST.match(details):
-        return f"cannot resolve the host name {found['host']}"
-    found = _UNREACHED.match(details)
-    if found is None:
+    if match := _UNKNOWN_HOST.match(details):
+        return f"cannot resolve the host name {match['host']}"
+    match = _UNREACHED.match(details)
+    if match is None:
         return None
-    why = found["why"]
-    return next((meaning for sign, meaning in _MEANINGS if re.search(sign, why)), why)
+    why = match["why"]
+    return next((meaning for pattern, meaning in _MEANINGS if re.search(pattern, why)), why)
 
 
 def host_of(address: str) -> str:

@@ -41,6 +41,7 @@ def make_job_certificate(now_us: int) -> Tls:
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
     )
+
     pem = cert.public_bytes(serialization.Encoding.PEM)
     private = key.private_bytes(
         serialization.Encoding.PEM,
@@ -58,10 +59,10 @@ def internal_client_tls(tls: Tls | None) -> Tls | None:
     """
     if tls is None or tls.cert is None:
         return None
-    asks = tls.ca is not None
+    is_mutual = tls.ca is not None
     return Tls(
-        tls.cert if asks else None,
-        tls.key if asks else None,
+        tls.cert if is_mutual else None,
+        tls.key if is_mutual else None,
         tls.cert,
         _alt_name(_load_leaf(tls.cert)),
     )
@@ -91,6 +92,7 @@ def _alt_name(cert: Certificate) -> str:
             "the TLS certificate has no subjectAltName, which clients need to verify the server; issue "
             "a certificate that has one"
         ) from error
+
     hosts = names.get_values_for_type(x509.DNSName)
-    found = hosts or [str(address) for address in names.get_values_for_type(x509.IPAddress)]
-    return found[0].replace("*", "any") if found else ""
+    valid_names = hosts or [str(address) for address in names.get_values_for_type(x509.IPAddress)]
+    return valid_names[0].replace("*", "any") if valid_names else ""

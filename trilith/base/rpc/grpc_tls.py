@@ -26,19 +26,21 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     """Return gRPC server credentials. Raises SpecError if the certificate is missing or unreadable."""
     if tls.cert is None or tls.key is None:
         raise SpecError("a TLS server needs a certificate and its key; provide both")
-    given = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
-    files = WatchedFiles([pem for pem in given if isinstance(pem, Path)])
-    reading = threading.Lock()
+    sources = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
+    files = WatchedFiles([pem for pem in sources if isinstance(pem, Path)])
+    reload_lock = threading.Lock()
 
     def load_certificate() -> Any:
         contents = iter(files.read())
-        pem = [next(contents) if isinstance(pem, Path) else pem for pem in given]
-        authorities = pem[2] if len(pem) > 2 else None
-        return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
+        cert, key, *authorities = [
+            next(contents) if isinstance(pem, Path) else pem for pem in sources
+        ]
+        ca = authorities[0] if authorities else None
+        return grpc.ssl_server_certificate_configuration([(key, cert)], ca)
 
     def reload_if_changed() -> Any:
         """Return the reloaded certificate if its files have changed, or None to keep the current one."""
-        with reading:
+        with reload_lock:
             return load_certificate() if files.have_changed() else None
 
     return grpc.dynamic_ssl_server_credentials(

@@ -113,6 +113,11 @@ class Endpoint:
     query: Mapping[str, str] = field(default_factory=dict)
     never_waits: Callable[[], bool] = lambda: False
 
+    @property
+    def path_parameter(self) -> str:
+        """The name in braces at the end of the path, or "" if there is none."""
+        return self.path.partition("{")[2].removesuffix("}")
+
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
@@ -136,7 +141,7 @@ class HttpService:
 
 
 def decode_json_body(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
-    """Decode a JSON request body (see base.rpc.json_bodies.decode). Raises HttpError."""
+    """Decode a JSON request body (see json_bodies.decode_request). Raises HttpError."""
     with translate_decode_errors(body):
         return json_bodies.decode_request(decoder, body)
 

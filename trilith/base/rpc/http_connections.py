@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_POLL_S, _POLL_CLOSELY_S = 0.5, 0.005
+# How often connections are checked for their deadlines, and how often during shutdown.
+_POLL_S = 0.5
+_POLL_CLOSELY_S = 0.005
 # The pause after accept() fails, for example because the process has run out of file descriptors.
 _PAUSE_S = 0.1
 # The maximum number of connections accepted per event loop iteration.
@@ -61,10 +63,8 @@ class ReloadingTlsContext:
 
     def current_context(self) -> ssl.SSLContext:
         """Return the TLS context for a new connection, reloading the certificate if its files changed."""
-        with (
-            self._reload_lock,
-            suppress(OSError, ValueError),
-        ):  # keep the old context if a file is half written
+        # Keep the old context if a file is half written.
+        with self._reload_lock, suppress(OSError, ValueError):
             if self._files.have_changed():
                 self._context = self._load_context()
         return self._context
@@ -103,14 +103,17 @@ class Connection(asyncio.Protocol):
     def mark_request_started(self) -> None:
         """Record that a request has begun. It must arrive completely within BODY_S."""
         if self.state is not _State.ARRIVING:
-            self.state, self.due_s = _State.ARRIVING, self._owner.clock.monotonic_s() + BODY_S
+            self.state = _State.ARRIVING
+            self.due_s = self._owner.clock.monotonic_s() + BODY_S
 
     def mark_request_received(self) -> None:
         """Record that the request has fully arrived."""
-        self.state, self.due_s = _State.SERVING, math.inf
+        self.state = _State.SERVING
+        self.due_s = math.inf
 
     def record_response(self) -> None:
-        self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + self._owner.idle_s
+        self.state = _State.IDLE
+        self.due_s = self._owner.clock.monotonic_s() + self._owner.idle_s
         self._owner.mark_recently_used(self)
 
     def close(self) -> None:
@@ -210,9 +213,11 @@ class HttpConnections:
             self._loop.remove_reader(listener)
             self._accept(listener, self._max_connections)  # closing would reset pending connections
             listener.close()
+
         until_s = self._loop.time() + grace_s
         while self._close_idle() and self._loop.time() < until_s:
             await asyncio.sleep(_POLL_CLOSELY_S)
+
         left = list(self._connections.values())
         finished = all(connection.state is not _State.SERVING for connection in left)
         for connection in left:
@@ -225,9 +230,8 @@ class HttpConnections:
         new_since_s = self.clock.monotonic_s() - _FIRST_REQUEST_S
         is_any_left = False
         for connection in list(self._connections.values()):
-            if connection.state is _State.IDLE or (
-                connection.state is _State.NEW and connection.opened_s < new_since_s
-            ):
+            is_unused = connection.state is _State.NEW and connection.opened_s < new_since_s
+            if connection.state is _State.IDLE or is_unused:
                 is_any_left |= connection.is_sending
                 connection.close()
             else:
@@ -249,12 +253,12 @@ class HttpConnections:
                 self._loop.remove_reader(listener)
                 self._loop.call_later(_PAUSE_S, self._start_accepting, listener)
                 return
-            if (
-                len(self._connections) >= self._max_connections
-                and not self._evict_waiting_connection()
-            ):
+
+            is_full = len(self._connections) >= self._max_connections
+            if is_full and not self._evict_waiting_connection():
                 sock.close()
                 continue
+
             connection = Connection(self, sock, self._protocol())
             self._connections[connection.inner] = connection
             task = self._loop.create_task(self._start_connection(connection, sock))
@@ -283,8 +287,9 @@ class HttpConnections:
 
     def _abort_expired(self) -> None:
         now_s = self.clock.monotonic_s()
-        for connection in [
+        expired = [
             connection for connection in self._connections.values() if connection.due_s <= now_s
-        ]:
+        ]
+        for connection in expired:
             connection.abort()
         self._loop.call_later(_POLL_S, self._abort_expired)

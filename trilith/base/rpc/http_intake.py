@@ -43,7 +43,7 @@ _LARGEST_AT_ONCE = 64
 # Bodies up to this size are always admitted, so that stalled large uploads cannot block normal requests.
 _SMALL_BYTES = 64 << 10
 # The retry delay suggested to clients when the server is at capacity.
-_ROOM_S = 0.05
+_RETRY_AFTER_S = 0.05
 
 
 @dataclass(slots=True)
@@ -63,8 +63,8 @@ class _Call:
 
     def is_active(self) -> bool:
         left_s = self.time_remaining()
-        is_there = self.transport is not None and not self.transport.is_closing()
-        return is_there and (left_s is None or left_s > 0)
+        is_connected = self.transport is not None and not self.transport.is_closing()
+        return is_connected and (left_s is None or left_s > 0)
 
     def time_remaining(self) -> float | None:
         return None if self.deadline_s is None else self.deadline_s - self.clock.monotonic_s()
@@ -80,7 +80,11 @@ class HttpAdmissionControl:
             SimpleQueue()
         )
         self._backlog = BacklogEstimator(clock, self._queue.qsize)
-        self._threads = self._calls = self._long_calls = self._bytes = 0
+        self._threads = 0
+        # The admitted calls, those of them that may take long, and the bytes of all bodies in flight.
+        self._calls = 0
+        self._long_calls = 0
+        self._bytes = 0
         self._streak = FastCallStreak(clock)
 
     async def respond(
@@ -99,15 +103,17 @@ class HttpAdmissionControl:
         token = bearer_token((("authorization", bearer),))
         self._check_token(endpoint, token)  # 1
         self.check_origin(endpoint, headers)
+
         deadline_s = self._parse_deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
         call = _Call(
             parameters,
             token,
-            "Origin" in headers or any(name in headers for name in _PROXY_HEADERS),
-            deadline_s,
-            self._clock,
-            request.transport,
+            may_be_remote="Origin" in headers or any(name in headers for name in _PROXY_HEADERS),
+            deadline_s=deadline_s,
+            clock=self._clock,
+            transport=request.transport,
         )
+
         try:
             if request.body_exists:
                 await self._read_body(endpoint, request, call)  # 2
@@ -127,8 +133,10 @@ class HttpAdmissionControl:
         origin = headers.get("Origin")
         if origin is None or self.allowed_origin(origin):
             return
+
         scheme, _, address = origin.partition("://")
-        host = host_of(address) if address.rpartition(":")[2].isdigit() else address
+        has_port = address.rpartition(":")[2].isdigit()
+        host = host_of(address) if has_port else address
         is_same = address == headers.get("Host") or headers.get("Sec-Fetch-Site") == "same-origin"
         # Without TLS, any page can point its own name at this server (DNS rebinding).
         if not (is_same and (scheme == "https" or is_loopback(host))):
@@ -151,16 +159,16 @@ class HttpAdmissionControl:
             code = "UNAUTHENTICATED" if rejection.retry_after_s is None else "RESOURCE_EXHAUSTED"
             self._reject(endpoint, HttpError(code, rejection.why, rejection.retry_after_s))
 
-    def _parse_deadline_s(self, endpoint: Endpoint, said: str | None) -> float | None:
-        if said is None:
+    def _parse_deadline_s(self, endpoint: Endpoint, header: str | None) -> float | None:
+        if header is None:
             return None
-        if not (said.isdecimal() and len(said) < 10 and int(said) <= _LONGEST_TIMEOUT_MS):
+        if not (header.isdecimal() and len(header) < 10 and int(header) <= _LONGEST_TIMEOUT_MS):
             why = (
-                f"the {TIMEOUT_HEADER} header is {said!r}; send an integer number of milliseconds, up "
+                f"the {TIMEOUT_HEADER} header is {header!r}; send an integer number of milliseconds, up "
                 "to one day"
             )
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
-        return self._clock.monotonic_s() + int(said) / 1_000
+        return self._clock.monotonic_s() + int(header) / 1_000
 
     async def _read_body(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
@@ -168,6 +176,7 @@ class HttpAdmissionControl:
             status = HTTPStatus(415)
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
         self._check_size(endpoint, request.content_length or 0)
+
         parts: list[bytes] = []
         try:
             asks_first = request.headers.get("Expect", "").lower() == "100-continue"
@@ -188,10 +197,11 @@ class HttpAdmissionControl:
                         "this server has reached its memory limit for in-flight requests; try again in "
                         "a moment"
                     )
-                    self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+                    self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _RETRY_AFTER_S))
         except (OSError, web.HttpProcessingError, web.RequestPayloadError) as error:
             why = f"the request body was cut off after {call.size} bytes: {error}"
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
+
         call.body = b"".join(parts)
         # Parsing the header takes longer than this check.
         call.charset = None if call.body.isascii() else request.charset
@@ -207,7 +217,8 @@ class HttpAdmissionControl:
         self._backlog.record_deadline(math.inf if left_s is None else left_s)
         if self._calls >= self._service.max_calls or self._backlog.exceeds_deadlines:
             why = "this server is overloaded; try again in a moment, or try another server"
-            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _RETRY_AFTER_S))
+
         self._calls += 1
         try:
             call.may_be_brief = call.size <= MOST_BYTES and endpoint.never_waits()
@@ -225,7 +236,9 @@ class HttpAdmissionControl:
         return is_idle and self._streak.is_reliably_brief
 
     async def _run_in_thread(self, endpoint: Endpoint, call: _Call) -> object:
-        self._long_calls += not call.may_be_brief
+        is_long = not call.may_be_brief
+        if is_long:
+            self._long_calls += 1
         try:
             if self._threads < min(self._calls, self._service.threads):
                 name = f"http-{self._service.name}"
@@ -235,24 +248,26 @@ class HttpAdmissionControl:
             self._queue.put((endpoint, call, response))
             return await response
         finally:
-            self._long_calls -= not call.may_be_brief
+            if is_long:
+                self._long_calls -= 1
 
     def _compute_response(self, endpoint: Endpoint, call: _Call) -> object:
         """Compute a response in this thread. Raises HttpError or the endpoint's error."""
         if not call.is_active():
             why = "the deadline passed while the request was queued; the request was not processed"
             self._reject(endpoint, HttpError("DEADLINE_EXCEEDED", why))
+
         began_s = self._clock.monotonic_s()
         try:
             if call.body:
                 with translate_decode_errors(call.body):
                     call.body = as_utf8(call.body, call.charset)
-            found = endpoint.work(call)
+            result = endpoint.work(call)
         finally:
             if call.may_be_brief:
                 self._streak.record(began_s)
         self._backlog.record_response()
-        return found
+        return result
 
     def _run_worker(self) -> None:
         while self._handle_next_request():
@@ -260,17 +275,17 @@ class HttpAdmissionControl:
 
     def _handle_next_request(self) -> bool:
         """Handle one queued request. Return False if the server is shutting down."""
-        due = self._queue.get()
-        if due is None:
+        queued = self._queue.get()
+        if queued is None:
             return False
-        endpoint, call, response = due
-        found: object
+        endpoint, call, response = queued
+        result: object
         try:
-            found = self._compute_response(endpoint, call)
+            result = self._compute_response(endpoint, call)
         except Exception as error:  # noqa: BLE001  # re-raised in the awaiting task
-            found = error
+            result = error
         try:
-            response.get_loop().call_soon_threadsafe(_resolve_future, response, found)
+            response.get_loop().call_soon_threadsafe(_resolve_future, response, result)
         except RuntimeError:  # the grace period is over and the loop has closed
             return False
         return True
@@ -281,10 +296,10 @@ class HttpAdmissionControl:
         raise error
 
 
-def _resolve_future(response: asyncio.Future[object], found: object) -> None:
+def _resolve_future(response: asyncio.Future[object], result: object) -> None:
     if response.cancelled():
         return
-    if isinstance(found, Exception):
-        response.set_exception(found)
+    if isinstance(result, Exception):
+        response.set_exception(result)
     else:
-        response.set_result(found)
+        response.set_result(result)

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # aiohttp logs a traceback for every malformed request, although it also sends the client an error.
-_UNHEARD = logging.getLogger(f"{__name__}.clients")
-_UNHEARD.disabled = True
+_DISABLED_LOGGER = logging.getLogger(f"{__name__}.clients")
+_DISABLED_LOGGER.disabled = True
 
 _BACKLOG = 1_024
 # The extra time that shutdown may take after the grace period.
@@ -65,16 +65,20 @@ class HttpServer:
         self._services = services
         self._clock = clock
         self._tls = tls
+
         self._intakes = [HttpAdmissionControl(service, clock) for service in services]
+        # The key is the path up to its parameter, if it has one.
         self._routes = {
             endpoint.path.partition("{")[0]: (endpoint, intake)
             for service, intake in zip(services, self._intakes, strict=True)
             for endpoint in service.endpoints
         }
+
         self._idle_s = services[0].idle_s if services else IDLE_S
         self._max_connections = max_connections()
         self._is_ready = self._is_shutting_down = self._has_finished = False
         self._thread: threading.Thread | None = None
+        # The server runs until this future receives the grace period of its shutdown.
         self._grace_s: asyncio.Future[float] | None = None
 
     def start(self, host: str, port: int, *, shares_port: bool = False) -> None:
@@ -84,6 +88,7 @@ class HttpServer:
         except SpecError as error:
             why = f"{join_host_port(host, port)} cannot be listened on: {error}"
             raise PortUnavailableError(why) from error
+
         sockets = open_listeners(host, port, backlog=_BACKLOG, shared=shares_port)
         self.port = sockets[0].getsockname()[1]
         loop = asyncio.new_event_loop()
@@ -107,10 +112,10 @@ class HttpServer:
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
         self.mark_not_ready()
-        reported = self._grace_s
+        stop_signal = self._grace_s
         self._grace_s = None
-        if reported is not None:
-            reported.get_loop().call_soon_threadsafe(reported.set_result, grace_s)
+        if stop_signal is not None:
+            stop_signal.get_loop().call_soon_threadsafe(stop_signal.set_result, grace_s)
 
     def stop(self, grace_s: float) -> bool:
         """Shut down gracefully, and return whether all requests finished within grace_s. Idempotent."""
@@ -131,7 +136,7 @@ class HttpServer:
         def build_server() -> web.Server:
             return web.Server(
                 self._handle_request,
-                logger=_UNHEARD,
+                logger=_DISABLED_LOGGER,
                 access_log=None,
                 auto_decompress=False,
                 keepalive_timeout=self._idle_s,
@@ -154,7 +159,8 @@ class HttpServer:
         response = await self._respond(request)
         if "Origin" in request.headers:
             with suppress(HttpError):  # an unknown path
-                if origin := self._route(request.path)[1].allowed_origin(request.headers["Origin"]):
+                _, intake, _ = self._route(request.path)
+                if origin := intake.allowed_origin(request.headers["Origin"]):
                     response.headers["Access-Control-Allow-Origin"] = origin
                     response.headers["Access-Control-Expose-Headers"] = "Retry-After"
         return response
@@ -165,6 +171,7 @@ class HttpServer:
             return self._error_response(
                 HttpError("UNAVAILABLE", "the connection has closed"), request
             )
+
         connection.mark_request_started()
         try:
             if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
@@ -190,6 +197,7 @@ class HttpServer:
         if path == DOCUMENT:
             _check_http_method(request, "GET")
             return self._openapi_spec
+
         endpoint, intake, parameters = self._route(path)
         _check_http_method(request, endpoint.verb)
         for name, value in request.query.items():
@@ -220,11 +228,13 @@ class HttpServer:
 
     def _route(self, path: str) -> tuple[Endpoint, HttpAdmissionControl, dict[str, str]]:
         """Return the endpoint for a URL path, its admission controller and its path parameters."""
-        before, _, last = path.rpartition("/")
-        if (found := self._routes.get(f"{before}/")) is not None:
-            return *found, {found[0].path.partition("{")[2].removesuffix("}"): last}
-        if (found := self._routes.get(path)) is not None:
-            return *found, {}
+        parent, _, last_segment = path.rpartition("/")
+        if f"{parent}/" in self._routes:
+            endpoint, intake = self._routes[f"{parent}/"]
+            return endpoint, intake, {endpoint.path_parameter: last_segment}
+        if path in self._routes:
+            endpoint, intake = self._routes[path]
+            return endpoint, intake, {}
         known = ", ".join(
             f"{endpoint.verb} {endpoint.path}" for endpoint, _ in self._routes.values()
         )

@@ -18,6 +18,7 @@ _Request = TypeVar("_Request")
 MOST_CONTAINERS = 1_000_000
 _COUNTED_AT_ONCE = 1 << 20
 _LEGACY_CHARSETS = frozenset({"iso-8859-1", "latin1", "windows-1252"})
+# A float64 represents all integers below this exactly.
 _EXACT = 1 << 53
 
 
@@ -30,6 +31,7 @@ def as_utf8(body: bytes, charset: str | None) -> bytes:
     encoding = json.detect_encoding(body)
     if not encoding.startswith("utf-8"):
         return body.decode(encoding).encode()
+
     body = body.removeprefix(codecs.BOM_UTF8)
     if not body.isascii():
         try:
@@ -55,6 +57,7 @@ def check_container_count(body: bytes) -> None:
 
 
 def _count_outside_strings(body: bytes, character: bytes) -> int:
+    # Without the escaped backslashes and quotes, each quote opens or closes a string.
     characters = np.frombuffer(body.replace(b"\\\\", b"").replace(b'\\"', b""), np.uint8)
     count = 0
     in_string = False
@@ -87,6 +90,7 @@ def decode_request(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Req
     check_container_count(body)
     with suppress(msgspec.DecodeError):
         return decoder.decode(body)
+
     kind: Any = decoder.type
     value = _normalize(parse_json(body), _type_info(kind))
     request: _Request = msgspec.convert(value, kind, strict=False)
@@ -112,6 +116,7 @@ def _union_variants(kind: inspect.Type) -> list[inspect.Type]:
 
 
 def _normalize(value: Any, kind: inspect.Type) -> Any:
+    """Apply the conversions of decode_request() to all structs within a JSON value."""
     for option in _union_variants(kind):
         match option, value:
             case inspect.StructType(), dict():
@@ -129,10 +134,10 @@ def _has_concrete_type(kind: inspect.Type) -> bool:
     return not isinstance(_union_variants(kind)[0], inspect.AnyType)
 
 
-def _normalize_struct(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any]:
+def _normalize_struct(sent: dict[str, Any], struct: inspect.StructType) -> dict[str, Any]:
     fields = {normalize_field_name(field.name): field for field in struct.fields}
     members: dict[str, Any] = {}
-    for name, value in given.items():
+    for name, value in sent.items():
         field = fields.get(normalize_field_name(name))
         if value is None:
             continue
@@ -148,8 +153,10 @@ def _normalize_struct(given: dict[str, Any], struct: inspect.StructType) -> dict
 
 def _normalize_field(value: Any, field: inspect.Field) -> Any:
     kinds = {type(option) for option in _union_variants(field.type)}
-    if not isinstance(value, float) or inspect.FloatType in kinds or inspect.IntType not in kinds:
+    expects_integer = inspect.IntType in kinds and inspect.FloatType not in kinds
+    if not (expects_integer and isinstance(value, float)):
         return _normalize(value, field.type)
+
     if field.name.endswith("_us") and abs(value) < 1 << 63:
         return round(value)  # time.time() * 1e6 has a fraction
     if abs(value) >= _EXACT:

@@ -42,27 +42,31 @@ def open_listeners(
     """
     stop_startup_server(host, port)
     sockets: list[socket.socket] = []
-    rejected: OSError | None = None
+    failure: OSError | None = None
     try:
-        found = socket.getaddrinfo(
+        addresses = socket.getaddrinfo(
             host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, UnicodeError) as error:
         raise PortUnavailableError(
             f"{join_host_port(host, port)} cannot be listened on: the host name {host} does not resolve"
         ) from error
-    for family, _, _, _, (name, _, *more) in dict.fromkeys(found):
-        taken = sockets[0].getsockname()[1] if sockets else port
+
+    for family, _, _, _, (name, _, *ipv6_fields) in dict.fromkeys(addresses):
+        common_port = sockets[0].getsockname()[1] if sockets else port
         try:
-            sockets.append(_open_listener(family, (name, taken, *more), backlog, shared=shared))
+            sockets.append(
+                _open_listener(family, (name, common_port, *ipv6_fields), backlog, shared=shared)
+            )
         except OSError as error:
             # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family.
-            if rejected is None or error.errno == errno.EADDRINUSE:
-                rejected = error
-    if rejected is not None and (not sockets or rejected.errno == errno.EADDRINUSE):
+            if failure is None or error.errno == errno.EADDRINUSE:
+                failure = error
+
+    if failure is not None and (not sockets or failure.errno == errno.EADDRINUSE):
         for listener in sockets:
             listener.close()
-        why = _WHY.get(rejected.errno or 0, rejected.strerror or str(rejected))
+        why = _WHY.get(failure.errno or 0, failure.strerror or str(failure))
         raise PortUnavailableError(f"{join_host_port(host, port)} cannot be listened on: {why}")
     return sockets
 
@@ -123,18 +127,20 @@ def _open_listener(
     family: socket.AddressFamily, address: tuple[object, ...], backlog: int, *, shared: bool
 ) -> socket.socket:
     # asyncio sets TCP_NODELAY only if the protocol is given explicitly.
-    found = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         # As in gRPC, lingering connections of a previous server must not block the port.
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(shared))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(shared))
         if family == socket.AF_INET6:
             with suppress(OSError):
-                found.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::"))
-        found.bind(address)
+                listener.setsockopt(
+                    socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::")
+                )
+        listener.bind(address)
         # Binding alone does not keep other processes off the port.
-        found.listen(backlog)
+        listener.listen(backlog)
     except BaseException:
-        found.close()
+        listener.close()
         raise
-    return found
+    return listener

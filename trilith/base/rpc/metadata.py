@@ -12,6 +12,7 @@ _TOKEN_KEY = "authorization"  # noqa: S105  # the header's name
 _TOKEN_SCHEME = "Bearer "  # noqa: S105
 # The trailer of a rejected call that holds the milliseconds to wait before a retry.
 RETRY_KEY: Final = "grpc-retry-pushback-ms"
+# The limits on a status message, in characters and in bytes after percent-encoding.
 _LONGEST_MESSAGE = 1_000
 _LONGEST_ENCODED = 2_000
 
@@ -47,11 +48,13 @@ def truncate_error(message: str) -> str:
     """Truncate an error message so that it fits into a gRPC header after percent-encoding."""
     if len(message) <= _LONGEST_MESSAGE and _is_header_safe(message):
         return message
+
     size = 0
-    for at, sign in enumerate(message):
-        size += 1 if _is_header_safe(sign) else 3 * len(sign.encode(errors="replace"))
-        if at >= _LONGEST_MESSAGE or size > _LONGEST_ENCODED:
-            message = f"{message[:at]}..."
+    for index, character in enumerate(message):
+        # Percent-encoding takes three characters for each byte.
+        size += 1 if _is_header_safe(character) else 3 * len(character.encode(errors="replace"))
+        if index >= _LONGEST_MESSAGE or size > _LONGEST_ENCODED:
+            message = f"{message[:index]}..."
             break
     # A header cannot hold a lone surrogate.
     return message.encode(errors="replace").decode()

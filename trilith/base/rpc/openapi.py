@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from trilith.base.rpc.http_calls import Endpoint, HttpService
 
 # Every server has these paths, and they need no token.
-ALIVE, READY, DOCUMENT = "/healthz", "/readyz", "/openapi.json"
+ALIVE = "/healthz"
+READY = "/readyz"
+DOCUMENT = "/openapi.json"
 
 _FAILURES = {
     "400": "The request is invalid, as the message explains. Do not retry.",
@@ -48,10 +50,11 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
         if kind is not None
     ]
     kinds = [Status, Failure, *bodies]
-    found, components = msgspec.json.schema_components(
+    references, components = msgspec.json.schema_components(
         kinds, ref_template="#/components/schemas/{name}"
     )
-    schemas = {id(kind): schema for kind, schema in zip(kinds, found, strict=True)}
+    schemas = {id(kind): schema for kind, schema in zip(kinds, references, strict=True)}
+
     paths: dict[str, Any] = {
         endpoint.path: {
             endpoint.verb.lower(): _operation_spec(endpoint, schemas, service.tokens is not None)
@@ -59,12 +62,15 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
         for service in services
         for endpoint in service.endpoints
     }
-    well = _body_spec(schemas[id(Status)], "The check passed.")
-    paths[ALIVE] = _probe_spec("Alive", "Check whether the server process is alive.", {"200": well})
+    passed = _body_spec(schemas[id(Status)], "The check passed.")
+    paths[ALIVE] = _probe_spec(
+        "Alive", "Check whether the server process is alive.", {"200": passed}
+    )
     unready = _body_spec(schemas[id(Failure)], "The server is starting or about to stop.")
     paths[READY] = _probe_spec(
-        "Ready", "Check whether the server is ready for requests.", {"200": well, "503": unready}
+        "Ready", "Check whether the server is ready for requests.", {"200": passed, "503": unready}
     )
+
     return {
         "openapi": "3.1.0",
         "info": {"title": "Trilith", "version": version("trilith")},
@@ -89,11 +95,12 @@ def _operation_spec(
         _parameter_spec(name, "query", text) for name, text in endpoint.query.items()
     ]
     parameters.append(_parameter_spec(TIMEOUT_HEADER, "header", deadline, "integer"))
-    if name := endpoint.path.partition("{")[2].removesuffix("}"):
+    if name := endpoint.path_parameter:
         parameters.append(
             {**_parameter_spec(name, "path", f"The name of a {name}."), "required": True}
         )
-    found: dict[str, Any] = {
+
+    operation: dict[str, Any] = {
         "operationId": endpoint.method,
         "summary": endpoint.summary,
         "parameters": parameters,
@@ -103,13 +110,13 @@ def _operation_spec(
         },
     }
     if endpoint.request is not None:
-        found["requestBody"] = {
+        operation["requestBody"] = {
             **_body_spec(schemas[id(endpoint.request)], "JSON."),
             "required": True,
         }
     if has_tokens:
-        found["security"] = [{"token": []}]
-    return found
+        operation["security"] = [{"token": []}]
+    return operation
 
 
 def _probe_spec(name: str, summary: str, responses: Mapping[str, Any]) -> dict[str, Any]:

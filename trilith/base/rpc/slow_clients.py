@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
 
 # The timeout for receiving a request, and the shorter one used while more than MANY are outstanding.
-BODY_S, SHORT_BODY_S = 10.0, 1.0
+BODY_S = 10.0
+SHORT_BODY_S = 1.0
 MANY = 64
 # A call that waits this long for its body is detached. Beyond MOST_DETACHED, gRPC's limit counts them.
 MOMENT_S = 0.1
@@ -56,7 +57,7 @@ class UnfinishedCalls:
         with self._lock:
             for call, (began_s, job) in self._started_calls.items():
                 if now_s - began_s < MOMENT_S:
-                    break
+                    break  # all later calls are newer
                 if len(slow) < MOST_DETACHED:
                     slow.append(job)
                 is_many = len(self._started_calls) - len(overdue) > MANY
@@ -64,6 +65,7 @@ class UnfinishedCalls:
                     overdue.append(call)
             for call in overdue:
                 del self._started_calls[call]
+
         for job in slow:
             self._threads.detach(job)
         for call in overdue:

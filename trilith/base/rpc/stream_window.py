@@ -83,9 +83,8 @@ class StreamLimits:
         """Restore the concurrent-call limit of connections that have become inactive."""
         gone_s = self._clock.monotonic_s() - GONE_S
         with self._lock:
-            for peer in [
-                peer for peer, heard_s in self._last_activity_s.items() if heard_s < gone_s
-            ]:
+            idle = [peer for peer, active_s in self._last_activity_s.items() if active_s < gone_s]
+            for peer in idle:
                 del self._last_activity_s[peer]
                 self._retain_budget += len(self._retained_calls.pop(peer))
 

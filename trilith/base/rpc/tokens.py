@@ -27,7 +27,8 @@ logger = logging.getLogger(__name__)
 # Shorter tokens are too easy to guess.
 LEAST_CHARACTERS = 8
 # The interval between checks of the token files, and the longer interval after a failed check.
-_POLL_S, _POLL_AGAIN_S = 1.0, 10.0
+_POLL_S = 1.0
+_POLL_AGAIN_S = 10.0
 # A token may spend this many seconds of its rate limit in one burst.
 _BURST_S = 1.0
 # The tolerance for rounding errors in summed times.
@@ -77,12 +78,12 @@ class TokenChecker:
         """Load one or more token sources. Raises SpecError if a file is unreadable or empty."""
         self._clock = clock
         self._lock = threading.Lock()
-        self._sources = sorted(
-            sources, key=lambda source: source.feedback_only
-        )  # the last entry wins
+        # If a token occurs twice, the last source wins, which is the one with less access.
+        self._sources = sorted(sources, key=lambda source: source.feedback_only)
         self._files = WatchedFiles(
             [source.file for source in self._sources if source.file is not None]
         )
+
         self._rate_limits: dict[bytes, _RateLimitState] = {}
         self._next_poll_s = clock.monotonic_s() + _POLL_S
         try:
@@ -92,34 +93,36 @@ class TokenChecker:
                 f"cannot read the token file {error.filename} ({error.strerror})"
             ) from error
 
-    def rejection_reason(self, said: bytes) -> TokenRejection | None:
+    def rejection_reason(self, token: bytes) -> TokenRejection | None:
         """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
             if now_s >= self._next_poll_s:
                 self._reload_if_changed(now_s)
-            pace = self._rate_limits.get(_digest(said))
-            if pace is None:
+            limit = self._rate_limits.get(_digest(token))
+            if limit is None:
                 return TokenRejection(
-                    "the token is wrong" if said else "a token is required, but none was sent"
+                    "the token is wrong" if token else "a token is required, but none was sent"
                 )
-            if pace.calls_per_s is None:
+            if limit.calls_per_s is None:
                 return None
-            each_s = 1.0 / pace.calls_per_s
-            due_s = max(pace.due_s, now_s) + each_s
-            early_s = due_s - now_s - max(_BURST_S, each_s)
+
+            # Each call moves `due_s` ahead by its cost. It may be ahead of the clock by one burst at most.
+            cost_s = 1.0 / limit.calls_per_s
+            due_s = max(limit.due_s, now_s) + cost_s
+            early_s = due_s - now_s - max(_BURST_S, cost_s)
             if early_s > _ROUNDING_S:
                 return TokenRejection(
-                    f"this token is limited to {pace.calls_per_s:g} calls per second; wait "
+                    f"this token is limited to {limit.calls_per_s:g} calls per second; wait "
                     f"{early_s:.3f} s",
                     early_s,
                 )
-            pace.due_s = due_s
+            limit.due_s = due_s
             return None
 
-    def is_feedback_only(self, said: bytes) -> bool:
+    def is_feedback_only(self, token: bytes) -> bool:
         """Return whether an admitted token may only send feedback. A revoked token gets the least access."""
-        return (self._rate_limits.get(_digest(said)) or self._sources[-1]).feedback_only
+        return (self._rate_limits.get(_digest(token)) or self._sources[-1]).feedback_only
 
     def _reload_if_changed(self, now_s: float) -> None:
         self._next_poll_s = now_s + _POLL_S
@@ -134,7 +137,7 @@ class TokenChecker:
 
     def _load_tokens(self) -> None:
         contents = iter(self._files.read())
-        found: dict[bytes, _RateLimitState] = {}
+        limits: dict[bytes, _RateLimitState] = {}
         for source in self._sources:
             texts = (
                 [source.text] if source.file is None else read_tokens(next(contents), source.file)
@@ -143,8 +146,8 @@ class TokenChecker:
                 digest = _digest((text or "").encode())
                 before = self._rate_limits.get(digest)
                 due_s = before.due_s if before else 0.0
-                found[digest] = _RateLimitState(source.calls_per_s, due_s, source.feedback_only)
-        self._rate_limits = found
+                limits[digest] = _RateLimitState(source.calls_per_s, due_s, source.feedback_only)
+        self._rate_limits = limits
 
 
 class ClientToken:
@@ -188,16 +191,16 @@ class ClientToken:
 
 def read_tokens(content: bytes, file: Path) -> list[str]:
     """Parse a token file. Raises SpecError, which reveals no token, if it is empty or invalid."""
-    found = [line.strip() for line in content.decode(errors="replace").splitlines()]
-    found = [line for line in found if line]
-    if not found:
+    tokens = [line.strip() for line in content.decode(errors="replace").splitlines()]
+    tokens = [line for line in tokens if line]
+    if not tokens:
         raise SpecError(f"the token file {file} is empty; write a token into it")
     try:
-        for token in found:
+        for token in tokens:
             check_token(token)
     except SpecError as error:
         raise SpecError(f"the token file {file} is invalid: {error}") from error
-    return found
+    return tokens
 
 
 def check_token(token: str, *, least: int = LEAST_CHARACTERS) -> None:

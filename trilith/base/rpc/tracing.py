@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.service_keys import TracingSection
 
 _FLUSH_MS = 1_000
-_OURS = "/trilith."
+_TRACED_PREFIX = "/trilith."
 _CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 _starting = threading.Lock()
 
@@ -46,20 +46,24 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
         raise SpecError(
             "tracing needs OpenTelemetry; install Trilith with the 'tracing' extra"
         ) from error
+
     with _starting:
         if current_tracer_provider() is not None:
             return
-        made = SdkProvider(
+        provider = SdkProvider(
             sampler=ParentBasedTraceIdRatio(spec.share),
             resource=Resource.create({"service.name": f"trilith {job}"}),
         )
-        made.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=spec.endpoint)))
-        trace.set_tracer_provider(made)
+        provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=spec.endpoint)))
+        trace.set_tracer_provider(provider)
 
 
 def flush_traces() -> None:
     """Export the finished spans now. A forked process must call this, because it runs no exit handlers."""
-    getattr(current_tracer_provider(), "force_flush", lambda _: None)(_FLUSH_MS)
+    # Only the SDK's provider has this method, and a program may have set another.
+    flush = getattr(current_tracer_provider(), "force_flush", None)
+    if flush is not None:
+        flush(_FLUSH_MS)
 
 
 def current_tracer_provider() -> TracerProvider | None:
@@ -67,22 +71,22 @@ def current_tracer_provider() -> TracerProvider | None:
     api: Any = sys.modules.get("opentelemetry.trace")
     if api is None:
         return None
-    found: TracerProvider = api.get_tracer_provider()
-    return None if isinstance(found, api.ProxyTracerProvider) else found
+    provider: TracerProvider = api.get_tracer_provider()
+    return None if isinstance(provider, api.ProxyTracerProvider) else provider
 
 
 def add_channel_tracing(channel: grpc.Channel) -> grpc.Channel:
     """Wrap a channel so that its calls are traced, or return it unchanged if tracing is off."""
-    found = current_tracer_provider()
-    if found is None:
+    provider = current_tracer_provider()
+    if provider is None:
         return channel
-    return grpc.intercept_channel(channel, _ClientTracing(found.get_tracer("trilith")))
+    return grpc.intercept_channel(channel, _ClientTracing(provider.get_tracer("trilith")))
 
 
 def tracing_interceptors() -> list[grpc.ServerInterceptor]:
     """Return the tracing interceptors, if any, to put first in a server's interceptor list."""
-    found = current_tracer_provider()
-    return [] if found is None else [_ServerTracing(found.get_tracer("trilith"))]
+    provider = current_tracer_provider()
+    return [] if provider is None else [_ServerTracing(provider.get_tracer("trilith"))]
 
 
 class _CallDetails(NamedTuple):
@@ -106,8 +110,9 @@ class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
         from opentelemetry import propagate, trace
 
         details = client_call_details
-        if not _method_path(details.method).startswith(_OURS):
+        if not _method_path(details.method).startswith(_TRACED_PREFIX):
             return continuation(details, request)
+
         span = self._tracer.start_span(
             _method_path(details.method)[1:],
             kind=trace.SpanKind.CLIENT,
@@ -115,6 +120,7 @@ class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
         )
         carrier: dict[str, str] = {}
         propagate.inject(carrier, trace.set_span_in_context(span))
+
         call = continuation(
             _CallDetails(
                 details.method,
@@ -144,17 +150,16 @@ class _ServerTracing(grpc.ServerInterceptor):
         """Wrap a unary handler in a span. Streams last for hours and are not traced."""
         from opentelemetry import propagate, trace
 
-        from trilith.base.rpc.arrivals import (
-            REJECTION,  # it loads gRPC's server, which clients do without
-        )
+        # This import loads gRPC's server, which clients do not need.
+        from trilith.base.rpc.arrivals import REJECTION
 
         handler: Any = continuation(handler_call_details)
         method = handler_call_details.method
         respond = None if handler is None else handler.stream_unary
-        if respond is None or not method.startswith(_OURS) or handler is REJECTION:
+        if respond is None or not method.startswith(_TRACED_PREFIX) or handler is REJECTION:
             return handler  # type: ignore[no-any-return]
 
-        @wraps(respond)  # keep the attributes that Intake set on the handler
+        @wraps(respond)  # keep the attributes that admission control set on the handler
         def traced_response(requests: Iterator[bytes], context: Any) -> Any:
             metadata = context.invocation_metadata()
             headers = {key: value for key, value in metadata if isinstance(value, str)}
@@ -162,12 +167,13 @@ class _ServerTracing(grpc.ServerInterceptor):
             span = self._tracer.start_span(
                 method[1:], parent, kind=trace.SpanKind.SERVER, attributes=_span_attributes(method)
             )
+
             code = grpc.StatusCode.UNKNOWN
             try:
                 with trace.use_span(span, record_exception=False, set_status_on_exception=False):
-                    found = respond(requests, context)
+                    response = respond(requests, context)
                 code = grpc.StatusCode.OK
-                return found
+                return response
             finally:
                 _end_span(span, context.code() or code)
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 _Message = TypeVar("_Message", bound="Message")
 
+# Protobuf's wire types. A field's tag is its number << 3 | its wire type.
 _VARINT, _EIGHT_BYTES, _LENGTH, _GROUP, _GROUP_END, _FOUR_BYTES = range(6)
 _SIZES = {_EIGHT_BYTES: 8, _FOUR_BYTES: 4}
 _LONGEST_VARINT = 10
@@ -26,7 +27,8 @@ _WIDTHS: dict[int, int] = {
     FieldDescriptor.TYPE_FIXED32: 4,
     FieldDescriptor.TYPE_SFIXED32: 4,
 }
-_NO_VARINTS = re.compile(rb"[\x80-\xff]{10}|[\x80-\xff]\Z")
+# Matches a varint that is too long or cut off. The top bit of a byte says that another follows.
+_INVALID_VARINT = re.compile(rb"[\x80-\xff]{10}|[\x80-\xff]\Z")
 
 # Each field takes about 3 us to check, and untrusted clients control the number of fields.
 _MOST_FIELDS = 500
@@ -69,69 +71,74 @@ class _WireWalker:
         self._fields_left = _MOST_FIELDS
         self.path: list[str] = []
 
-    def read_message(self, at: int, end: int, kind: Descriptor) -> None:
-        """Read the fields of a message, data[at:end]. Raises _BrokenError."""
+    def read_message(self, offset: int, end: int, kind: Descriptor) -> None:
+        """Read the fields of a message, data[offset:end]. Raises _BrokenError."""
         counts: dict[int, int] = {}
-        while at < end and self._fields_left:
+        while offset < end and self._fields_left:
             self._fields_left -= 1
-            tag, at = self._read_varint(at, end)
+            tag, offset = self._read_varint(offset, end)
             number = tag >> 3
-            wire = tag & 7
+            wire_type = tag & 7
+
             field = kind.fields_by_number.get(number)
             name = f"field {number}" if field is None else field.name
             if field is not None and is_repeated(field):
                 name = f"{name}[{counts.get(number, 0)}]"
                 counts[number] = counts.get(number, 0) + 1
             self.path.append(name)
+
             if not number:
                 raise _BrokenError("invalid field number")
-            at = self._read_value(at, end, wire, field)
+            offset = self._read_value(offset, end, wire_type, field)
             self.path.pop()
 
-    def _read_value(self, at: int, end: int, wire: int, field: FieldDescriptor | None) -> int:
+    def _read_value(
+        self, offset: int, end: int, wire_type: int, field: FieldDescriptor | None
+    ) -> int:
         """Read a field's value, and return the offset of the next field."""
-        if wire == _VARINT:
-            return self._read_varint(at, end)[1]
-        if wire == _LENGTH:
-            size, at = self._read_varint(at, end)
-        elif wire in _SIZES:
-            size = _SIZES[wire]
-        elif wire in (_GROUP, _GROUP_END):
+        if wire_type == _VARINT:
+            return self._read_varint(offset, end)[1]
+        if wire_type == _LENGTH:
+            size, offset = self._read_varint(offset, end)
+        elif wire_type in _SIZES:
+            size = _SIZES[wire_type]
+        elif wire_type in (_GROUP, _GROUP_END):
             # Protobuf accepts complete groups as unknown fields, but they have been deprecated for years.
             raise _BrokenError("protobuf groups are not supported")
         else:
-            raise _BrokenError(f"invalid wire type {wire}")
-        if size > end - at:
-            raise _BrokenError(f"the field declares {size} bytes, but only {end - at} are left")
-        if wire == _LENGTH and field is not None:
-            self._check_content(at, at + size, field)
-        return at + size
+            raise _BrokenError(f"invalid wire type {wire_type}")
 
-    def _check_content(self, at: int, end: int, field: FieldDescriptor) -> None:
+        if size > end - offset:
+            raise _BrokenError(f"the field declares {size} bytes, but only {end - offset} are left")
+        if wire_type == _LENGTH and field is not None:
+            self._check_content(offset, offset + size, field)
+        return offset + size
+
+    def _check_content(self, offset: int, end: int, field: FieldDescriptor) -> None:
         if field.type == FieldDescriptor.TYPE_MESSAGE:
             assert field.message_type is not None  # noqa: S101  # it is a message
-            self.read_message(at, end, field.message_type)
+            self.read_message(offset, end, field.message_type)
         elif field.type == FieldDescriptor.TYPE_STRING:
             try:
-                self._data[at:end].decode()
+                self._data[offset:end].decode()
             except UnicodeDecodeError as error:
                 raise _BrokenError(f"invalid UTF-8: {error.reason}") from error
         elif field.type == FieldDescriptor.TYPE_BYTES or not is_repeated(field):
             return  # protobuf treats a length-delimited scalar as an unknown field
         elif field.type in _WIDTHS:
-            if (end - at) % _WIDTHS[field.type]:
-                raise _BrokenError(f"{end - at} bytes are not a multiple of the element size")
-        elif _NO_VARINTS.search(self._data, at, end):
+            if (end - offset) % _WIDTHS[field.type]:
+                raise _BrokenError(f"{end - offset} bytes are not a multiple of the element size")
+        elif _INVALID_VARINT.search(self._data, offset, end):
             raise _BrokenError("the field contains an unterminated varint")
 
-    def _read_varint(self, at: int, end: int) -> tuple[int, int]:
+    def _read_varint(self, offset: int, end: int) -> tuple[int, int]:
         value = 0
         for shift in range(0, 7 * _LONGEST_VARINT, 7):
-            if at >= end:
+            if offset >= end:
                 raise _BrokenError("the request ends in the middle of this field")
-            byte = self._data[at]
-            at += 1
+            byte = self._data[offset]
+            offset += 1
             value |= (byte & 0x7F) << shift
             if byte < 0x80:  # no continuation bit
-                return value, at
+                return value, offset
         raise _BrokenError("unterminated varint")
