@@ -21,6 +21,7 @@ def atomic_replace(file: Path) -> Iterator[Path]:
     if is_stream or (file.exists() and not is_replaceable):
         yield file
         return
+
     draft = real.with_name(f".{uuid.uuid4().hex}.unfinished")
     try:
         if is_replaceable:

@@ -70,7 +70,7 @@ class BacktestFindings:
 def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
     """Compare each method with online training, and decide. `notes` are added to the result's own."""
     online = result.methods[0]
-    level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)
+    level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)  # the Bonferroni correction
     methods = tuple(
         MethodFinding(
             name=method.name,
@@ -85,6 +85,7 @@ def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestF
         )
         for method in result.methods
     )
+
     loss_name = "squared error" if online.blocks.histograms is None else "log loss"
     answer, verdict = _decide_verdict(result, loss_name, level)
     if not result.has_delay:
@@ -109,24 +110,27 @@ def _decide_verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, 
     online, *others = (method for method in result.methods if method is not base)
     rival = min(others, key=lambda method: mean_loss(method.blocks))
     best = min(online, rival, key=lambda method: mean_loss(method.blocks))
-    gain = loss_difference(base.blocks, best.blocks, level=level)
+    gain_over_base_rate = loss_difference(base.blocks, best.blocks, level=level)
     gap = loss_difference(rival.blocks, online.blocks, level=level)
+
     # AUC has no interval if all positives or all negatives are in one block of the log.
     auc = metric_differences(rival.blocks, online.blocks, level=level).auc
     lacks_a_class = online.blocks.histograms is not None and (auc is None or auc.margin is None)
-    if gain is None or gap is None or gap.margin is None or lacks_a_class:
+    if gain_over_base_rate is None or gap is None or gap.margin is None or lacks_a_class:
         return (
             "unclear",
             "Unclear: too few examples of each label were scored to compare the methods",
         )
-    if gain.value <= 0 or not gain.is_significant:
+    if gain_over_base_rate.value <= 0 or not gain_over_base_rate.is_significant:
         return "unclear", f"Unclear: no model has a significantly lower {loss} than the base rate"
+
     name = f"{_IN_A_SENTENCE.get(rival.name, rival.name)} every {format_duration(result.schedule.every_s)}"
     if not gap.is_significant:
         return "unclear", (
             f"Unclear: the {loss} of online training does not differ significantly from that of the "
             f"best alternative, {name}"
         )
+
     higher = max(mean_loss(online.blocks), mean_loss(rival.blocks))
     lower = f"{100 * abs(gap.value) / higher:.2f} % ± {100 * gap.margin / higher:.2f} % lower"
     if gap.value > 0:

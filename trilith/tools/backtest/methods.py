@@ -68,9 +68,12 @@ class BaseRate:
         weights = self._log.weights
         known = known[~np.isnan(labels[known])]
         counts = np.ones(len(known)) if weights is None else weights[known].astype(np.float64)
+
         # For a binary label, add one pseudo-example with the label 0.5, so that the rate is never exactly 0 or 1.
         prior = 0.0 if self._is_regression else 1.0
-        self.mean = float((counts @ labels[known] + prior / 2) / (counts.sum() + prior or 1.0))
+        label_sum = counts @ labels[known] + prior / 2
+        total_count = counts.sum() + prior
+        self.mean = float(label_sum / (total_count or 1.0))
 
     def predict(self, rows: I64) -> F32:
         return np.full(len(rows), self.mean, np.float32)

@@ -19,64 +19,74 @@ if TYPE_CHECKING:
     from trilith.tools.backtest.findings import BacktestFindings, MethodFinding
 
 
-def backtest_title(job: str, found: BacktestFindings) -> str:
+def backtest_title(job: str, findings: BacktestFindings) -> str:
     """Describe the job and the scored examples in one line."""
-    periods = formatting.format_count(len(found.periods_us), "period")
-    return f"{job}: {found.examples:,} examples in {periods} of {format_duration(found.every_s)}"
+    periods = formatting.format_count(len(findings.periods_us), "period")
+    return (
+        f"{job}: {findings.examples:,} examples in {periods} of {format_duration(findings.every_s)}"
+    )
 
 
-def backtest_table(found: BacktestFindings) -> DataTable:
+def backtest_table(findings: BacktestFindings) -> DataTable:
     """Return the table of each method's metrics and CPU time."""
-    has_auc = found.methods[0].auc is not None
+    has_auc = findings.methods[0].auc is not None
     rows = []
-    for method in found.methods:
+    for method in findings.methods:
         loss = formatting.format_metric(method.loss)
         auc = formatting.format_metric(method.auc)
-        if (apart := method.against_online) is not None:
-            loss = f"{loss} {format_difference(apart.loss)}"
-            auc = f"{auc} {format_difference(apart.auc)}"
+        if (differences := method.against_online) is not None:
+            loss = f"{loss} {format_difference(differences.loss)}"
+            auc = f"{auc} {format_difference(differences.auc)}"
         cpu = formatting.format_seconds(method.cpu_s_per_period)
-        rows.append((method.name, loss, *[auc] * has_auc, cpu))
+        cells = (loss, auc) if has_auc else (loss,)
+        rows.append((method.name, *cells, cpu))
+
+    metric_names = (findings.loss_name, "AUC") if has_auc else (findings.loss_name,)
     return DataTable(
         "Methods",
-        f"+ and -: difference from online training on the same examples. ±: {100 * found.level:.0f} % "
+        f"+ and -: difference from online training on the same examples. ±: {100 * findings.level:.0f} % "
         "confidence interval, joint for a column. CPU: time to train and predict. The first row also "
         "includes the replay's work: statistics, which all models use, and delayed labels.",
-        ("method", found.loss_name, *["AUC"] * has_auc, "CPU/period"),
+        ("method", *metric_names, "CPU/period"),
         tuple(rows),
     )
 
 
-def backtest_page(title: str, found: BacktestFindings) -> Page:
+def backtest_page(title: str, findings: BacktestFindings) -> Page:
     """Build the report page. `title` describes the job and the examples."""
-    best = min(found.methods, key=lambda method: method.loss)
-    models = [method for method in found.methods[1:] if method.name != BaseRate.name]
-    notes = tuple((note[0].upper() + note[1:] + ".",) for note in found.notes)
+    best = min(findings.methods, key=lambda method: method.loss)
+    models = [method for method in findings.methods[1:] if method.name != BaseRate.name]
+    tables = [backtest_table(findings)]
+    if findings.notes:
+        sentences = tuple((note[0].upper() + note[1:] + ".",) for note in findings.notes)
+        tables.append(DataTable("Notes", caption="", headings=(), rows=sentences))
+
     return Page(
         title="Should we train online?",
         subtitle=title,
-        verdict=Verdict({"yes": True, "no": False}.get(found.answer), found.verdict),
+        verdict=Verdict({"yes": True, "no": False}.get(findings.answer), findings.verdict),
         tiles=(
-            Tile(f"Lowest {found.loss_name}", best.name, formatting.format_metric(best.loss)),
-            Tile("Retraining period", format_duration(found.every_s)),
-            Tile("Scored examples", f"{found.examples:,}"),
+            Tile(f"Lowest {findings.loss_name}", best.name, formatting.format_metric(best.loss)),
+            Tile("Retraining period", format_duration(findings.every_s)),
+            Tile("Scored examples", f"{findings.examples:,}"),
             Tile("Label delay", "replayed")
-            if found.has_label_delay
+            if findings.has_label_delay
             else Tile("Label delay", "none", "results are optimistic", good=False),
         ),
-        plots=(_interval_plot(found, models), *_period_plots(found, models)),
+        plots=(_interval_plot(findings, models), *_period_plots(findings, models)),
         metrics=(),
-        tables=(backtest_table(found), *[DataTable("Notes", "", (), notes)] * bool(notes)),
+        tables=tuple(tables),
     )
 
 
-def _interval_plot(found: BacktestFindings, models: Sequence[MethodFinding]) -> Plot:
-    rows = [
-        ConfidenceInterval(method.name, apart.value, apart.margin, color)
-        for color, method in enumerate(models)
-        if method.against_online is not None and (apart := method.against_online.loss) is not None
-    ]
-    label = f"{found.loss_name} above online training"
+def _interval_plot(findings: BacktestFindings, models: Sequence[MethodFinding]) -> Plot:
+    rows = []
+    for color, method in enumerate(models):
+        if method.against_online is not None and method.against_online.loss is not None:
+            gap = method.against_online.loss
+            rows.append(ConfidenceInterval(method.name, gap.value, gap.margin, color))
+
+    label = f"{findings.loss_name} above online training"
     return Plot(
         label.capitalize(),
         "Online training is better than a method whose whole interval is right of the dashed line.",
@@ -84,18 +94,22 @@ def _interval_plot(found: BacktestFindings, models: Sequence[MethodFinding]) -> 
     )
 
 
-def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> list[Plot]:
+def _period_plots(findings: BacktestFindings, models: Sequence[MethodFinding]) -> list[Plot]:
     """Plot each method against online training over time, unless there is only one period."""
-    if len(found.periods_us) < 2:
+    if len(findings.periods_us) < 2:
         return []
-    xs = [begin_us / 1e6 for begin_us in found.periods_us]
-    online = found.methods[0]
+
+    xs = [begin_us / 1e6 for begin_us in findings.periods_us]
+    online = findings.methods[0]
     series = []
     for color, method in enumerate(models):
         pairs = zip(method.loss_by_period, online.loss_by_period, strict=True)
-        above = [None if own is None or its is None else own - its for own, its in pairs]
+        above = [
+            None if loss is None or online_loss is None else loss - online_loss
+            for loss, online_loss in pairs
+        ]
         series.append(Series(method.name, xs, above, color))
-    label = f"{found.loss_name} above online training"
+    label = f"{findings.loss_name} above online training"
     chart = LineChart(
         f"{label} by period",
         "start of the period (UTC)",

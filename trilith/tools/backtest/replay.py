@@ -70,8 +70,10 @@ def replay_log(
 
 def _compute_behind_us(event_us: I64, positions: I64) -> I64:
     """Return ReplayedLog.behind_us. `positions` holds partitions and offsets, int64[n, 2]."""
-    order = np.lexsort(positions.T[::-1])
-    parts = np.split(event_us[order], np.flatnonzero(np.diff(positions[order, 0])) + 1)
+    partitions, offsets = positions.T
+    order = np.lexsort((offsets, partitions))
+    partition_starts = np.flatnonzero(np.diff(partitions[order])) + 1
+    parts = np.split(event_us[order], partition_starts)
     return np.concatenate([np.maximum.accumulate(times) - times for times in parts])
 
 
@@ -81,6 +83,7 @@ class _ExampleSpill:
     def __init__(self, folder: Path, show: Callable[[str], None]) -> None:
         self._folder = folder
         self._show = show
+        # The batches to write, each with its labels' arrival times and its (partition, offset) pairs.
         self._waiting: list[tuple[Batch, I64, I64]] = []
         self._partitions: dict[str, int] = {}
         self._examples = self._written = 0
@@ -95,16 +98,18 @@ class _ExampleSpill:
         if not batch.size:
             return
         now_s = thread_cpu_s()
+        self._cpu_s = now_s - self._writing_s  # the time in this method is not charged to training
+
         known_us = batch.event_ts_us
-        self._cpu_s = now_s - self._writing_s
         if KNOWN in records.columns.schema.names:
             known_us = np.maximum(known_us, delay_column(records.columns, KNOWN))
         numbers = [
-            self._partitions.setdefault(n, len(self._partitions)) for n in records.partitions
+            self._partitions.setdefault(name, len(self._partitions)) for name in records.partitions
         ]
         origins, offsets = records.sources()
         positions = np.column_stack([np.array(numbers)[origins], offsets])
         self._waiting.append((replace(batch, served=predictions), known_us, positions))
+
         self._examples += batch.size
         self._show(f"training online: {self._examples:,} examples")
         if self._examples - self._written >= _WRITTEN_TOGETHER:
@@ -116,15 +121,23 @@ class _ExampleSpill:
         if self._last is None:
             return None
         columns = {
-            name: FidColumn(*(self._map_array(f"{x}-{at}") for x in ("fids", "offsets", "weights")))
-            for at, name in enumerate(self._last.columns)
+            name: FidColumn(
+                self._map_array(f"fids-{number}"),
+                self._map_array(f"offsets-{number}"),
+                self._map_array(f"weights-{number}"),
+            )
+            for number, name in enumerate(self._last.columns)
         }
         examples = Batch(
-            *(self._examples, columns, self._map_array("dense"), self._map_array("event")),
+            self._examples,
+            columns,
+            self._map_array("dense"),
+            self._map_array("event"),
             labels=self._map_array("labels"),
             weights=self._map_array("weights"),
             sampling=self._last.sampling,
         )
+
         labels = first_label_column(self._map_array("labels"))
         return ReplayedLog(
             examples=examples,
@@ -148,6 +161,7 @@ class _ExampleSpill:
         for name in ("dense", "labels", "weights", "served"):
             if (values := getattr(batch, name)) is not None:
                 self._append_array(name, values)
+
         for number, column in enumerate(batch.columns.values()):
             fids = f"fids-{number}"
             offsets = f"offsets-{number}"
@@ -158,7 +172,9 @@ class _ExampleSpill:
             self._append_array(fids, column.fids)
             if column.weights is not None:
                 self._append_array(f"weights-{number}", column.weights)
-        self._waiting, self._written = [], self._examples
+
+        self._waiting = []
+        self._written = self._examples
 
     def _append_array(self, name: str, values: Any) -> None:
         self._empty[name] = values[:0].copy()

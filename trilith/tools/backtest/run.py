@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -83,11 +84,13 @@ def backtest_plan(
     if getattr(source, "follow", None):
         source = source.model_copy(update={"follow": False})
         job = replace(job, settings=settings.model_copy(update={"source": source}))
+
     plan = with_cli_overrides(resolve_plan(job), max_examples=max_examples, keep_going=keep_going)
     if plan.train.delay is not None and plan.train.max_examples is not None:
         notes.append(
             "if max_examples ends the log early, examples whose labels still wait are not scored"
         )
+
     own_loss = Pipeline.from_model(plan.make_model()).own_loss
     if own_loss and own_loss.loss_arguments & {"slates", "items"}:
         problem = (
@@ -115,7 +118,8 @@ def run_backtest(
     lightgbm: The LightGBM module, or None to leave that method out.
     Raises ScheduleError, and the errors of training.
     """
-    step, of_numbers = "", plan.train.metrics.of_numbers
+    step = ""
+    of_numbers = plan.train.metrics.of_numbers
 
     def check_stop_and_report() -> None:
         if stop.is_set():
@@ -131,53 +135,65 @@ def run_backtest(
         planned = build_schedule(
             log.examples.event_ts_us, log.known_us, log.behind_us, every_s, max_periods
         )
+
         # Compile the kernels first, so that no method is charged for that.
-        few = planned.periods[0].known[:LEAST_LABELS]
-        unused = WarmStart(plan, log, clock, lambda: None)
-        unused.retrain(few)
-        unused.predict(few)
+        few_rows = planned.periods[0].known[:LEAST_LABELS]
+        warm_up = WarmStart(plan, log, clock, lambda: None)
+        warm_up.retrain(few_rows)
+        warm_up.predict(few_rows)
+
         methods: list[RetrainingMethod] = [
             kind(plan, log, clock, check_stop_and_report) for kind in (WarmStart, FromScratch)
         ]
         if lightgbm is not None:
             methods.append(BoostedTrees(lightgbm, plan, log, check_stop_and_report))
         methods.append(BaseRate(log, of_numbers=of_numbers))
+
         results: list[list[_PeriodResult]] = []
         with suppress(_StoppedError):
             for number, period in enumerate(planned.periods, start=1):
-                found = []
+                period_results = []
                 for method in methods:
                     step = f"period {number} of {len(planned.periods)}: {method.name}"
-                    found.append(_run_period(method, period, check_stop_and_report))
-                results.append(found)
+                    period_results.append(_run_period(method, period, check_stop_and_report))
+                results.append(period_results)
+
         if not results:
             return None
         done = replace(planned, periods=planned.periods[: len(results)])
-        online = [log.online[period.scored] for period in done.periods]
-        scores = [
-            _sum_method_losses(
-                ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers
-            )
-        ]
-        for method, own in zip(methods, zip(*results, strict=True), strict=True):
-            # An incremental method also trains on the periods that are not scored.
-            trained = done.periods[-1].number if method.is_incremental else len(own)
-            cpu_s = sum(
-                result.training_s / trained + result.predicting_s / len(own) for result in own
-            )
-            predictions = [result.predictions for result in own]
-            scores.append(
-                _sum_method_losses(
-                    method.name, predictions, cpu_s, log, done, of_numbers=of_numbers
-                )
-            )
-        examples = sum(int(np.isfinite(log.labels[period.scored]).sum()) for period in done.periods)
-        if not len(scores[0].blocks):
-            raise ScheduleError(
-                "no example after the first period has a label and a weight above 0"
-            )
-        has_delay = plan.train.delay is not None
-        return Backtest(tuple(scores), done, examples, has_delay, log.rejected)
+        return _score_methods(plan, log, done, methods, results)
+
+
+def _score_methods(
+    plan: Plan,
+    log: ReplayedLog,
+    done: Schedule,
+    methods: Sequence[RetrainingMethod],
+    results: Sequence[Sequence[_PeriodResult]],
+) -> Backtest:
+    """Sum the losses and CPU times. `results[p][m]` is the result of method m in period p."""
+    sum_losses = partial(
+        _sum_method_losses, log=log, done=done, of_numbers=plan.train.metrics.of_numbers
+    )
+    online_predictions = [log.online[period.scored] for period in done.periods]
+    online = sum_losses(ONLINE, online_predictions, log.cpu_s / done.total)
+    if not len(online.blocks):
+        raise ScheduleError("no example after the first period has a label and a weight above 0")
+
+    scores = [online]
+    scored_periods = len(done.periods)
+    for method, by_period in zip(methods, zip(*results, strict=True), strict=True):
+        # An incremental method also trains on the periods that are not scored.
+        trained_periods = done.periods[-1].number if method.is_incremental else scored_periods
+        cpu_s = sum(
+            result.training_s / trained_periods + result.predicting_s / scored_periods
+            for result in by_period
+        )
+        scores.append(sum_losses(method.name, [result.predictions for result in by_period], cpu_s))
+
+    examples = sum(int(np.isfinite(log.labels[period.scored]).sum()) for period in done.periods)
+    has_delay = plan.train.delay is not None
+    return Backtest(tuple(scores), done, examples, has_delay, log.rejected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,17 +209,18 @@ def _run_period(
     began_s = thread_cpu_s()
     method.retrain(period.known)
     trained_s = thread_cpu_s()
-    predictions = []
+
+    parts = []
     for rows in iter_chunks(period.scored):
-        predictions.append(method.predict(rows))
+        parts.append(method.predict(rows))
         between_batches()
-    found = np.concatenate(predictions)
-    if not np.isfinite(found).all():
+    predictions = np.concatenate(parts)
+    if not np.isfinite(predictions).all():
         raise RunError(
             f"the method {method.name} diverged, and predicts values that are not finite; lower the "
             "job's learning rate, or scale its numeric features"
         )
-    return _PeriodResult(found, trained_s - began_s, thread_cpu_s() - trained_s)
+    return _PeriodResult(predictions, trained_s - began_s, thread_cpu_s() - trained_s)
 
 
 def _sum_method_losses(
@@ -225,11 +242,12 @@ def _sum_method_losses(
     place = 0
     for period, predicted in zip(done.periods, predictions, strict=True):
         rows = period.scored
-        own = new_sums()
+        period_sums = new_sums()
         weights = None if log.weights is None else log.weights[rows]
         examples = predicted, log.labels[rows], log.examples.event_ts_us[rows], weights
         total.add(place + np.arange(len(rows)), *examples)
-        own.add(np.zeros(len(rows), np.int64), *examples)
-        losses.append(mean_loss(blocks) if len(blocks := own.blocks()) else None)
+        period_sums.add(np.zeros(len(rows), np.int64), *examples)
+        blocks = period_sums.blocks()
+        losses.append(mean_loss(blocks) if len(blocks) else None)
         place += len(rows)
     return MethodScores(name, total.blocks(), tuple(losses), cpu_s)

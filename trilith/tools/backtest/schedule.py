@@ -72,18 +72,23 @@ def build_schedule(
     every_s: The length of a period, or None for a day, or less if the log is short.
     max_periods: If more periods can be scored, one is drawn from each of this many equal parts of the log.
     """
-    by_event, by_arrival = (np.argsort(times, kind="stable") for times in (event_us, known_us))
+    by_event = np.argsort(event_us, kind="stable")
+    by_arrival = np.argsort(known_us, kind="stable")
     events = event_us[by_event]
     arrivals = known_us[by_arrival]
-    for length_s in DEFAULT_PERIODS_S if every_s is None else (every_s,):
+
+    # Take the first length that gives enough usable periods, or else the last one.
+    lengths_s = DEFAULT_PERIODS_S if every_s is None else (every_s,)
+    for length_s in lengths_s:
         length_us = round(length_s * _US)
-        numbers, firsts = np.unique((events - events[0]) // length_us, return_index=True)
+        numbers, starts = np.unique((events - events[0]) // length_us, return_index=True)
         begins_us = events[0] + numbers * length_us
         # A label that arrives exactly at the start of a period is too late for it.
-        known = np.searchsorted(arrivals, begins_us, side="left")
-        usable = np.flatnonzero(known >= LEAST_LABELS)
+        known_counts = np.searchsorted(arrivals, begins_us, side="left")
+        usable = np.flatnonzero(known_counts >= LEAST_LABELS)
         if len(usable) >= _ENOUGH_PERIODS:
             break
+
     unordered = int(np.count_nonzero(behind_us > _SLACK * length_us))
     if unordered > _MOST_UNORDERED * len(events):
         raise ScheduleError(
@@ -93,12 +98,16 @@ def build_schedule(
         )
     if not len(usable):
         raise ScheduleError(_too_short_message(events, arrivals, length_s))
-    ends = np.append(firsts[1:], len(events))
+
+    ends = np.append(starts[1:], len(events))
     periods = tuple(
         RetrainingPeriod(
-            int(begins_us[at]), by_arrival[: known[at]], by_event[firsts[at] : ends[at]], at
+            int(begins_us[period]),
+            by_arrival[: known_counts[period]],
+            by_event[starts[period] : ends[period]],
+            period,
         )
-        for at in _stratified_sample(usable, max_periods)
+        for period in _stratified_sample(usable, max_periods)
     )
     return Schedule(length_s, periods, len(numbers), len(usable), unordered)
 

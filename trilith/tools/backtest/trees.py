@@ -37,11 +37,14 @@ _SETTINGS = {
 _LEAF_EXAMPLES = 100
 # Each tree uses half of the columns, but at least this many.
 _TREE_COLUMNS = 16
-_MOST_TREES, _PATIENCE = 300, 10
+_MOST_TREES = 300
+# Early stopping ends after this many trees without an improvement.
+_PATIENCE = 10
 # This share of the latest labels chooses the number of trees.
 _HELD_OUT = 0.2
 # The most frequent IDs of a feature are categories. Those of a list each get a column with their count.
-_CATEGORIES, _LIST_COLUMNS = 200, 16
+_CATEGORIES = 200
+_LIST_COLUMNS = 16
 
 
 class BoostedTrees:
@@ -75,9 +78,11 @@ class BoostedTrees:
         lightgbm = self._lightgbm
         rows = known[~np.isnan(log.labels[known])][-MOST_EXAMPLES:]
         self._base_rate.retrain(rows)
-        self._booster, cut = None, int(len(rows) * (1 - _HELD_OUT))
-        if not cut:
+        self._booster = None
+        held_out_from = int(len(rows) * (1 - _HELD_OUT))
+        if not held_out_from:
             return
+
         self._ids = {name: self._most_frequent_ids(name, rows) for name in log.examples.columns}
         inputs = np.concatenate([self._features(chunk) for chunk in iter_chunks(rows)])
         settings = _SETTINGS | {
@@ -85,20 +90,21 @@ class BoostedTrees:
             "min_data_in_leaf": min(_LEAF_EXAMPLES, max(1, len(rows) // 20)),
             "feature_fraction": min(1.0, max(0.5, _TREE_COLUMNS / inputs.shape[1])),
         }
-        single = sum(column.offsets is None for column in log.examples.columns.values())
+        category_columns = sum(column.offsets is None for column in log.examples.columns.values())
         data = lightgbm.Dataset(
             inputs,
             log.labels[rows],
             weight=None if log.weights is None else log.weights[rows],
             init_score=np.full(len(rows), self._initial_score()),
-            categorical_feature=[*range(single)],
+            categorical_feature=[*range(category_columns)],
             params=settings,
         ).construct()
+
         trial = lightgbm.train(
             settings,
-            data.subset(np.arange(cut)),
+            data.subset(np.arange(held_out_from)),
             _MOST_TREES,
-            valid_sets=[data.subset(np.arange(cut, len(rows)))],
+            valid_sets=[data.subset(np.arange(held_out_from, len(rows)))],
             callbacks=[*self._callbacks, lightgbm.early_stopping(_PATIENCE, verbose=False)],
         )
         trees = max(1, trial.best_iteration)
@@ -121,13 +127,13 @@ class BoostedTrees:
         for name, ids in self._ids.items():
             column = self._log.examples.columns[name].take(rows)
             is_listed = np.isin(column.fids, ids)
-            places = np.searchsorted(ids, column.fids)
+            codes = np.searchsorted(ids, column.fids)
             if column.offsets is None:
-                categories.append(np.where(is_listed, places, np.nan))
+                categories.append(np.where(is_listed, codes, np.nan))
             else:
-                owners = np.repeat(np.arange(len(rows)), column.lengths)
+                row_of_entry = np.repeat(np.arange(len(rows)), column.lengths)
                 counts.append(np.zeros((len(rows), max(1, len(ids)))))
-                np.add.at(counts[-1], (owners[is_listed], places[is_listed]), 1)
+                np.add.at(counts[-1], (row_of_entry[is_listed], codes[is_listed]), 1)
         numbers = self._log.examples.dense[rows]
         return np.column_stack([*categories, *counts, numbers]).astype(np.float32)
 

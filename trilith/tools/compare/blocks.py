@@ -79,15 +79,17 @@ class LossBlocks:
 def align_blocks(models: Sequence[LossBlocks]) -> list[LossBlocks]:
     """Give all models' sums the same block size, and trim them to the records that every model saw."""
     longest = max(blocks.records for blocks in models)
-    found = []
+    merged = []
     for blocks in models:
         while blocks.records < longest:
             blocks = blocks.merge_adjacent_blocks()
-        found.append(blocks)
-    n = min(map(len, found))
-    if n and len({float(blocks.weights[n - 1]) for blocks in found}) > 1:
+        merged.append(blocks)
+
+    # A model that stopped within the last common block has a smaller weight there, so that block is dropped.
+    n = min(map(len, merged))
+    if n and len({float(blocks.weights[n - 1]) for blocks in merged}) > 1:
         n -= 1
-    return [blocks.slice(0, n) for blocks in found]
+    return [blocks.slice(0, n) for blocks in merged]
 
 
 class BlockSums:
@@ -114,10 +116,11 @@ class BlockSums:
         while len(places):
             end = BLOCKS * self._records
             cut = int(np.searchsorted(places, end))
-            own = None if weights is None else weights[:cut]
+            first_weights = None if weights is None else weights[:cut]
             self._add_examples(
-                places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], own
+                places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], first_weights
             )
+
             places = places[cut:]
             predictions = predictions[cut:]
             labels = labels[cut:]
@@ -130,13 +133,20 @@ class BlockSums:
     def blocks(self) -> LossBlocks:
         """Return the loss and prediction sums for each block of records, without trailing empty blocks."""
         n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
-        settled = [self._sums.to_totals(row) for row in range(n)]
+        totals = [self._sums.to_totals(row) for row in range(n)]
         if self._of_numbers:
-            sums = [(s.weight, s.labels, s.squared_errors, s.predictions) for s in settled]
+            sums = [
+                (block.weight, block.labels, block.squared_errors, block.predictions)
+                for block in totals
+            ]
             units = (1.0, 1.0, 1.0, 1.0)
         else:
-            sums = [(s.weight, s.positive_weight, s.losses, s.predictions) for s in settled]
+            sums = [
+                (block.weight, block.positive_weight, block.losses, block.predictions)
+                for block in totals
+            ]
             units = (WEIGHT_ONE, WEIGHT_ONE, SUM_UNIT, SUM_UNIT)
+
         weights, positives, losses, predictions = (np.array(sums).reshape(-1, 4) / units).T
         return LossBlocks(
             records=self._records,
@@ -158,22 +168,23 @@ class BlockSums:
         if self._of_numbers:
             scores = predictions.astype(np.float64)
             truth = labels.astype(np.float64)
-            good = np.isfinite(scores) & np.isfinite(truth)
+            is_valid = np.isfinite(scores) & np.isfinite(truth)
         else:
             scores = clipped_logits(predictions)
             truth = labels == 1.0
-            good = ~np.isnan(scores) & (truth | (labels == 0.0))
-        units = None if weights is None else to_fixed_point_weights(weights)
-        if units is not None:
-            good &= units > 0
+            is_valid = ~np.isnan(scores) & (truth | (labels == 0.0))
+        fixed_weights = None if weights is None else to_fixed_point_weights(weights)
+        if fixed_weights is not None:
+            is_valid &= fixed_weights > 0
+
         rows = places // self._records
-        if not good.all():
-            scores = scores[good]
-            truth = truth[good]
-            rows = rows[good]
-            event_ts_us = event_ts_us[good]
-            units = None if units is None else units[good]
-        self._sums.add(scores, truth, rows, units)
+        if not is_valid.all():
+            scores = scores[is_valid]
+            truth = truth[is_valid]
+            rows = rows[is_valid]
+            event_ts_us = event_ts_us[is_valid]
+            fixed_weights = None if fixed_weights is None else fixed_weights[is_valid]
+        self._sums.add(scores, truth, rows, fixed_weights)
         np.maximum.at(self._until_us, rows, event_ts_us)
 
     def _double_block_size(self) -> None:

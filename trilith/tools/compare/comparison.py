@@ -75,7 +75,8 @@ def with_common_loss(
     settings: Sequence[TrialConfig], deciding: Sequence[TrialConfig]
 ) -> list[TrialConfig]:
     """Judge all trials by their ranking if any of `deciding` is judged so."""
-    ranked = (0,) if any(trial.plan.train.metrics.is_ranked for trial in deciding) else ()
+    is_ranked = any(trial.plan.train.metrics.is_ranked for trial in deciding)
+    ranked = (0,) if is_ranked else ()  # the indexes of the labels that are judged by ranking
     trials = []
     for trial in settings:
         train = trial.plan.train
@@ -101,46 +102,48 @@ def compare_trials(
     A trial's own failure goes to TrialResult.error. Raises startup errors, and RunError if a process dies.
     """
     settings = with_common_loss(settings, settings)
+    plans = [training_only_plan(setting.plan) for setting in settings]
+
     trials: list[Trial] = []
     streams: dict[int, SharedTrialStream] = {}
-    for stream, same in enumerate(
-        _group_by_stream([training_only_plan(setting.plan) for setting in settings])
-    ):
-        with_lookups = any(_uses_batch_lookups(plan) for _, plan in same)
-        streams[stream] = SharedTrialStream(same[0][1], with_lookups)
-        trials += [Trial(n, settings[n].name, plan, stream) for n, plan in same]
+    for stream, numbers in enumerate(_group_by_stream(plans)):
+        with_lookups = any(_uses_batch_lookups(plans[number]) for number in numbers)
+        streams[stream] = SharedTrialStream(plans[numbers[0]], with_lookups)
+        trials += [
+            Trial(number, settings[number].name, plans[number], stream) for number in numbers
+        ]
     trials.sort(key=lambda trial: trial.number)
 
     def report_progress(trials: Mapping[int, TrialProgress]) -> None:
         if on_progress is not None:
             on_progress([trials[number] for number in sorted(trials)])
 
-    race = TrialPruner(len(trials), keep_all=keep_all)
-    learn = run_trials_locally if processes is None else processes.run_trials
-    learned = learn(trials, streams, stop, race, clock, hashed=hashed, on_progress=report_progress)
+    pruner = TrialPruner(len(trials), keep_all=keep_all)
+    run = run_trials_locally if processes is None else processes.run_trials
+    outcomes = run(trials, streams, stop, pruner, clock, hashed=hashed, on_progress=report_progress)
     return [
         TrialResult(
             name=trial.name,
             plan=trial.plan,
-            stopped_with=race.stopped.get(trial.number),
-            **vars(learned[trial.number]),
+            stopped_with=pruner.stopped.get(trial.number),
+            **vars(outcomes[trial.number]),
         )
         for trial in trials
     ]
 
 
-def _group_by_stream(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
-    """Group the job configurations that read identical training batches, as (index, configuration) pairs."""
-    found: list[list[tuple[int, Plan]]] = []
+def _group_by_stream(plans: Sequence[Plan]) -> list[list[int]]:
+    """Group the indexes of the job configurations that read identical training batches."""
+    groups: list[list[int]] = []
     for number, plan in enumerate(plans):
-        for group in found:
-            first = group[0][1]
+        for group in groups:
+            first = plans[group[0]]
             if first.examples == plan.examples and _stream_key(first) == _stream_key(plan):
-                group.append((number, plan))
+                group.append(number)
                 break
         else:
-            found.append([(number, plan)])
-    return found
+            groups.append([number])
+    return groups
 
 
 def _stream_key(plan: Plan) -> tuple[object, ...]:

@@ -42,8 +42,15 @@ _VARIED = (
     "train",
 )
 _OF_THE_STREAM = (
-    *("source", "event_time", "label", "labels", "explode", "negatives", "weight"),
-    *(("train", name) for name in ("passes", "max_examples")),
+    "source",
+    "event_time",
+    "label",
+    "labels",
+    "explode",
+    "negatives",
+    "weight",
+    ("train", "passes"),
+    ("train", "max_examples"),
 )
 _PART = re.compile(r"([^.\[\]]+)|\[([^\[\]]+)\]")
 
@@ -66,15 +73,15 @@ class Variation:
     values: tuple[Any, ...]
 
 
-def parse_variation(text: str) -> Variation:
+def parse_variation(text: str, example: str = "model.dim=4,8") -> Variation:
     """Parse KEY=VALUE,VALUE… with values in job-file syntax. Raises JobFileError."""
     key, equals, values = text.partition("=")
     path = parse_key_path(key)
     if not equals or not values.strip():
-        raise _vary_option_error(key, "has no values; list them as in model.dim=4,8")
+        raise _vary_option_error(key, f"has no values; list them as in {example}")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
-    found = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
-    return Variation(key, path, tuple(json.loads(value) for value in found))
+    distinct_json = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
+    return Variation(key, path, tuple(json.loads(value) for value in distinct_json))
 
 
 def parse_key_path(key: str) -> KeyPath:
@@ -102,15 +109,15 @@ def parse_key_path(key: str) -> KeyPath:
 
 def job_variants(files: Sequence[Path], variations: Sequence[Variation]) -> list[JobVariant]:
     """Return one job variant per file and combination of values, each with a distinguishing name."""
-    found = []
+    variants = []
     for file in files:
         for values in itertools.product(*(variation.values for variation in variations)):
             changes = {v.path: value for v, value in zip(variations, values, strict=True)}
             words = [variant_name(changes)] if changes else []
             if len(files) > 1 or not words:
                 words.insert(0, file.stem)
-            found.append(JobVariant(file, " ".join(words), changes))
-    return found
+            variants.append(JobVariant(file, " ".join(words), changes))
+    return variants
 
 
 def variant_name(changes: Mapping[KeyPath, Any]) -> str:
@@ -123,23 +130,24 @@ def variant_name(changes: Mapping[KeyPath, Any]) -> str:
 
 
 def trial_configs(
-    contenders: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
+    variants: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
 ) -> list[TrialConfig]:
     """Resolve each job variant's settings. Raises SourceError, or JobFileError if their data differs."""
-    found: list[TrialConfig] = []
+    configs: list[TrialConfig] = []
     first: LoadedJob | None = None
     warned: set[str] = set()
-    for trial in contenders:
-        job, reported = make_comparable(_load_variant(trial), "compare or tune")
+    for trial in variants:
+        job, warnings = make_comparable(_load_variant(trial), "compare or tune")
         first = first or job
-        for line in sorted({*reported} - warned):
+        for line in sorted({*warnings} - warned):
             logger.warning("%s: %s", trial.file, line)
-        warned.update(reported)
+        warned.update(warnings)
+
         _check_same_stream(first, job)
-        plan = _plan_reusing_source(job, [setting.plan for setting in found])
+        plan = _plan_reusing_source(job, [setting.plan for setting in configs])
         plan = with_cli_overrides(plan, max_examples=max_examples, keep_going=keep_going)
-        found.append(TrialConfig(trial.name, plan))
-    return found
+        configs.append(TrialConfig(trial.name, plan))
+    return configs
 
 
 def _plan_reusing_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
@@ -163,14 +171,14 @@ def _load_variant(trial: JobVariant) -> LoadedJob:
         if not kinds:
             raise
         section = ".".join(map(str, kinds[0]))
-        whole = (
+        advice = (
             "these kinds take different keys, so vary the whole section: --vary "
             f"'{section}={{kind: …}},{{kind: …}}'"
         )
         raise JobFileError(
             [
                 *error.problems,
-                JobFileProblem("--vary", line=None, key=f"{section}.kind", message=whole),
+                JobFileProblem("--vary", line=None, key=f"{section}.kind", message=advice),
             ]
         ) from error
 
@@ -199,10 +207,10 @@ def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:
 
 
 def _stream_setting_at(job: LoadedJob, path: KeyPath) -> object:
-    found: Any = job.settings
+    setting: Any = job.settings
     for key in path:
-        found = getattr(found, str(key))
-    part = found.model_dump() if hasattr(found, "model_dump") else found
+        setting = getattr(setting, str(key))
+    part = setting.model_dump() if hasattr(setting, "model_dump") else setting
     if isinstance(part, dict) and isinstance(part.get("path"), str):
         part["path"] = os.path.realpath(url_or_path(part["path"], job.document.folder))
     return part
@@ -210,13 +218,13 @@ def _stream_setting_at(job: LoadedJob, path: KeyPath) -> object:
 
 def _short_names(paths: Sequence[KeyPath]) -> list[str]:
     """Return the shortest suffix of each path that distinguishes it from the others."""
-    found = []
+    names = []
     for path in paths:
         length = 1
         while any(other != path and other[-length:] == path[-length:] for other in paths):
             length += 1
-        found.append(".".join(map(str, path[-length:])))
-    return found
+        names.append(".".join(map(str, path[-length:])))
+    return names
 
 
 def _format_value(value: Any) -> str:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 # The probability of a wrong decision at one check, shared by all trials.
 _RISK = 0.001
 # With fewer records, the models have hardly started to train.
-_FIRST_LOOK_RECORDS = 8_192
+_FIRST_CHECK_RECORDS = 8_192
 # How many doublings of the stream a trial gets to catch up.
 _DOUBLINGS = 3
 
@@ -40,21 +40,23 @@ class EarlyStopping:
     def trials_to_stop(self, models: Mapping[int, LossBlocks]) -> list[int]:
         """Return the numbers of the trials to stop early, given each running trial's summed losses."""
         records = BLOCKS * next(iter(models.values())).records
-        if records < _FIRST_LOOK_RECORDS or len(models) < 2:
+        if records < _FIRST_CHECK_RECORDS or len(models) < 2:
             return []
+
         latest = {number: blocks.slice(BLOCKS // 2, BLOCKS) for number, blocks in models.items()}
         best = min(latest, key=lambda number: (mean_loss(latest[number]), number))
-        before = self._gaps
+
+        previous_gaps = self._gaps
         self._gaps = {}
         level = 1.0 - 2 * _RISK / (len(models) - 1)
         for number, blocks in latest.items():
-            apart = loss_difference(blocks, latest[best], level=level)
-            if apart is not None and apart.is_significant and apart.value > 0:
-                self._gaps[number] = apart.value
+            difference = loss_difference(blocks, latest[best], level=level)
+            if difference is not None and difference.is_significant and difference.value > 0:
+                self._gaps[number] = difference.value
         return [
             number
             for number, gap in self._gaps.items()
-            if number in before and gap >= _DOUBLINGS * (before[number] - gap)
+            if number in previous_gaps and gap >= _DOUBLINGS * (previous_gaps[number] - gap)
         ]
 
 
@@ -103,13 +105,15 @@ class TrialPruner:
 
     def _prune(self, rule: EarlyStopping) -> None:
         for records in sorted(self._snapshots):
-            known = {
+            reported = {
                 n: blocks for n, blocks in self._snapshots[records].items() if n in self._running
             }
-            if len(known) < len(self._running):
+            if len(reported) < len(self._running):
                 return
             del self._snapshots[records]
-            for number in rule.trials_to_stop(known) if known else ():
-                self.stopped[number] = known
+            if not reported:
+                continue
+            for number in rule.trials_to_stop(reported):
+                self.stopped[number] = reported
                 self._running.discard(number)
                 self.on_stop(number)

@@ -88,62 +88,65 @@ class Findings:
         return self.contenders[0]
 
 
-def rank_trials(contenders: Sequence[TrialResult]) -> Findings | None:
+def rank_trials(results: Sequence[TrialResult]) -> Findings | None:
     """Rank the trials and compare each with the best. Return None if no trial trained on anything."""
-    whole = [
+    trained = {number: trial for number, trial in enumerate(results) if len(trial.blocks)}
+    finished = [
         number
-        for number, trial in enumerate(contenders)
-        if trial.stopped_with is None and len(trial.blocks) and trial.error is None
-    ] or [number for number, trial in enumerate(contenders) if len(trial.blocks)]
-    if not whole:
+        for number, trial in trained.items()
+        if trial.stopped_with is None and trial.error is None
+    ]
+    eligible = finished or list(trained)
+    if not eligible:
         return None
-    common = dict(zip(whole, align_blocks([contenders[n].blocks for n in whole]), strict=True))
-    best = min(whole, key=lambda number: (mean_loss(common[number]), number))
-    level = 1.0 - (1.0 - LEVEL) / max(1, len(contenders) - 1)
-    found = []
-    for number, trial in enumerate(contenders):
-        if not len(trial.blocks):
-            continue
+    common = dict(zip(eligible, align_blocks([results[n].blocks for n in eligible]), strict=True))
+    best = min(eligible, key=lambda number: (mean_loss(common[number]), number))
+    level = 1.0 - (1.0 - LEVEL) / max(1, len(results) - 1)
+
+    # Compare each trial with the best one over the records that both trained on.
+    findings = []
+    for number, trial in trained.items():
         if number in common:
             pair = common[number], common[best]
         elif trial.stopped_with is not None:
             pair = trial.stopped_with[number], trial.stopped_with[best]
         else:
-            mine, its = align_blocks([trial.blocks, common[best]])
-            pair = mine, its
-        found.append(_build_finding(number, trial, pair, level))
-    found.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
-    of_numbers = contenders[best].blocks.histograms is None
-    reading_s = contenders[best].reading_s / max(1, contenders[best].progress.examples)
-    loss_name = contenders[best].metrics.spec.loss_name
+            blocks, best_blocks = align_blocks([trial.blocks, common[best]])
+            pair = blocks, best_blocks
+        findings.append(_build_finding(number, trial, pair, level))
+    findings.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
+
+    of_numbers = results[best].blocks.histograms is None
+    reading_s = results[best].reading_s / max(1, results[best].progress.examples)
+    loss_name = results[best].metrics.spec.loss_name
     return Findings(
-        tuple(found), _decide_verdict(found, loss_name), of_numbers, reading_s, loss_name
+        tuple(findings), _decide_verdict(findings, loss_name), of_numbers, reading_s, loss_name
     )
 
 
 def _build_finding(
     number: int, trial: TrialResult, pair: tuple[LossBlocks, LossBlocks], level: float
 ) -> TrialFinding:
-    mine, best = pair
+    blocks, best = pair
     stopped = trial.stopped_with is not None
-    half = len(mine) // 2
+    half = len(blocks) // 2
     totals = trial.metrics.totals()
-    learned = max(1, trial.progress.examples - trial.progress.examples_before)
-    loss = mean_loss(mine)
+    new_examples = max(1, trial.progress.examples - trial.progress.examples_before)
+    loss = mean_loss(blocks)
     return TrialFinding(
         name=trial.name,
         number=number,
-        examples=int(mine.weights.sum()) if stopped else totals.examples,
+        examples=int(blocks.weights.sum()) if stopped else totals.examples,
         loss=loss,
         # The totals of a complete run are more precise than its blocks.
-        auc=overall_auc(mine) if stopped else totals.auc,
-        calibration=overall_calibration(mine) if stopped else totals.calibration,
-        against_best=metric_differences(mine, best, level=level),
+        auc=overall_auc(blocks) if stopped else totals.auc,
+        calibration=overall_calibration(blocks) if stopped else totals.calibration,
+        against_best=metric_differences(blocks, best, level=level),
         latest=loss_difference(
-            mine.slice(half, len(mine)), best.slice(half, len(best)), level=level
+            blocks.slice(half, len(blocks)), best.slice(half, len(best)), level=level
         ),
-        periods=() if stopped else _period_losses(mine, best, level),
-        processor_s=trial.learning_s / learned,
+        periods=() if stopped else _period_losses(blocks, best, level),
+        processor_s=trial.learning_s / new_examples,
         allocated_bytes=trial.progress.allocated_bytes,
         rows=trial.progress.rows,
         stopped=stopped,
@@ -151,23 +154,23 @@ def _build_finding(
     )
 
 
-def _period_losses(mine: LossBlocks, best: LossBlocks, level: float) -> tuple[Period, ...]:
+def _period_losses(blocks: LossBlocks, best: LossBlocks, level: float) -> tuple[Period, ...]:
     """Return the loss in each of up to four roughly equal parts of the stream."""
-    n = min(_PERIODS, len(mine))
-    cuts = [len(mine) * number // n for number in range(n + 1)] if n else []
+    n = min(_PERIODS, len(blocks))
+    cuts = [len(blocks) * number // n for number in range(n + 1)] if n else []
     return tuple(
         Period(
-            int(mine.until_us[end - 1]),
-            mean_loss(mine.slice(begin, end)),
-            loss_difference(mine.slice(begin, end), best.slice(begin, end), level=level),
+            int(blocks.until_us[end - 1]),
+            mean_loss(blocks.slice(begin, end)),
+            loss_difference(blocks.slice(begin, end), best.slice(begin, end), level=level),
         )
         for begin, end in pairwise(cuts)
     )
 
 
-def _decide_verdict(found: Sequence[TrialFinding], loss: str) -> str:
-    """Recommend a trial. `found` has the best trial first."""
-    best, *others = found
+def _decide_verdict(trials: Sequence[TrialFinding], loss: str) -> str:
+    """Recommend a trial. `trials` has the best trial first."""
+    best, *others = trials
     if not others:
         return f"Only {best.name} has trained on any examples."
     if all(
@@ -175,42 +178,42 @@ def _decide_verdict(found: Sequence[TrialFinding], loss: str) -> str:
         for trial in others
     ):
         return f"{best.name} has the lowest {loss}, but the stream is too short to test for significance."
-    close = [
+
+    tied = [
         trial
         for trial in others
         if not trial.stopped
         and trial.against_best.loss is not None
         and not trial.against_best.loss.is_significant
     ]
-    if not close:
+    if not tied:
         text = f"{best.name} is the best: all others have a significantly higher {loss}."
     else:
-        text = f"{best.name} has the lowest {loss}. Not significantly worse: {_join_names(close)}"
+        text = f"{best.name} has the lowest {loss}. Not significantly worse: {_join_names(tied)}"
         cheapest = min(
-            [best, *close], key=lambda trial: trial.processor_s * max(trial.allocated_bytes, 1)
+            [best, *tied], key=lambda trial: trial.processor_s * max(trial.allocated_bytes, 1)
         )
-        text += "." if len(close) == len(others) else "; all others are worse."
+        text += "." if len(tied) == len(others) else "; all others are worse."
         text += _describe_savings(cheapest, best)
-    ahead = [
-        trial
+
+    recent_gaps = [
+        (trial.latest.value, trial)
         for trial in others
         if trial.latest is not None and trial.latest.is_significant and trial.latest.value < 0
     ]
-    if ahead:
-        first = min(
-            ahead, key=lambda trial: trial.latest.value if trial.latest is not None else 0.0
-        )
+    if recent_gaps:
+        _, leader = min(recent_gaps, key=lambda pair: pair[0])
         text += (
-            f" Over the latest half of the stream {first.name} is better than {best.name}: choose it if "
+            f" Over the latest half of the stream {leader.name} is better than {best.name}: choose it if "
             "the model will keep training."
         )
     return text
 
 
-def _join_names(found: Sequence[TrialFinding]) -> str:
-    if len(found) > 3:
-        return f"{len(found)} others"
-    *first, last = [trial.name for trial in found]
+def _join_names(trials: Sequence[TrialFinding]) -> str:
+    if len(trials) > 3:
+        return f"{len(trials)} others"
+    *first, last = [trial.name for trial in trials]
     return f"{', '.join(first)} and {last}" if first else last
 
 

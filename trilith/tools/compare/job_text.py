@@ -29,25 +29,25 @@ def apply_changes_to_text(text: str, changes: Mapping[KeyPath, Any], heading: st
         yaml.indent(mapping=2, sequence=4, offset=2)
     root: Any = yaml.load(text)
     for path, value in changes.items():
-        here = root
+        node = root
         for key in path[:-1]:
-            here = _get_or_create_child(here, key)
-        here[_resolve_key(here, path[-1])] = value
+            node = _get_or_create_child(node, key)
+        node[_resolve_key(node, path[-1])] = value
     written = io.StringIO()
     yaml.dump(root, written)
     return f"# {heading}\n{written.getvalue()}"
 
 
-def _get_or_create_child(here: Any, key: str | int) -> Any:
-    place = _resolve_key(here, key)
-    if isinstance(here, dict) and here.get(place) is None:
-        here[place] = {}
-    return here[place]
+def _get_or_create_child(node: Any, key: str | int) -> Any:
+    place = _resolve_key(node, key)
+    if isinstance(node, dict) and node.get(place) is None:
+        node[place] = {}
+    return node[place]
 
 
-def _resolve_key(here: Any, key: str | int) -> str | int:
+def _resolve_key(node: Any, key: str | int) -> str | int:
     """Return a mapping's key unchanged, or the index of the list item with this name or number."""
-    if not isinstance(here, list):
+    if not isinstance(node, list):
         return key
-    names = [item.get("name") if isinstance(item, dict) else item for item in here]
+    names = [item.get("name") if isinstance(item, dict) else item for item in node]
     return names.index(key) if key in names else int(key)

@@ -80,18 +80,19 @@ def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> E
                 warm_up(plan, duty="shard")
     except Exception as error:  # noqa: BLE001  raised by the command
         return to_picklable_error(error)
+
     names = thread_names()
-    threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
-    return not threads and threading.active_count() == 1
+    unsafe_threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
+    return not unsafe_threads and threading.active_count() == 1
 
 
 def _train_until_closed(channel: ProcessChannel) -> None:
     """Train on the batches that arrive, until the parent closes the channel."""
     with suppress(EOFError):
-        learning = _TrialRunner(channel, channel.receive()[0])
-        learning.start()
+        runner = _TrialRunner(channel, channel.receive()[0])
+        runner.start()
         while True:
-            learning.handle_message(channel.receive()[0])
+            runner.handle_message(channel.receive()[0])
 
 
 class _TrialRunner:
@@ -113,8 +114,10 @@ class _TrialRunner:
         match message:
             case Batches(stream, _) | StreamEnd(stream, _):
                 self._received[stream].put(message)
-            case Halt(number):
-                (self._stop if number is None else self._stops[number]).set()
+            case Halt(None):
+                self._stop.set()
+            case Halt(int(number)):
+                self._stops[number].set()
 
     def record(self, number: int, blocks: LossBlocks) -> None:
         self._channel.send(CheckReached(number, blocks))
@@ -139,22 +142,22 @@ class _TrialRunner:
             streams[number] = SharedBatches(
                 plans[0], clock, received.read, followers=len(plans), at_work=1
             )
-        learned = run_trials(
+
+        outcomes = run_trials(
             trials,
             streams,
             self._stops,
             self._stop,
-            judge=self,
+            monitor=self,
             clock=clock,
             hashed=self._task.hashed,
             on_progress=lambda trials: self._channel.send(ProgressReport(trials)),
         )
-        return {
-            number: result
-            if result.error is None
-            else replace(result, error=to_picklable_error(result.error))
-            for number, result in learned.items()
-        }
+
+        for number, result in outcomes.items():
+            if result.error is not None:
+                outcomes[number] = replace(result, error=to_picklable_error(result.error))
+        return outcomes
 
 
 class _ReceivedStream:

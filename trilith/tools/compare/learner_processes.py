@@ -48,11 +48,11 @@ class LearnerProcesses:
     def __init__(self, server: LearnerServer) -> None:
         self._server = server
         self._count = server.processes or available_cpus()
-        self._parts: list[_LearnerProcess] = []
+        self._processes: list[_LearnerProcess] = []
 
     @property
     def pids(self) -> list[int]:
-        return [part.pid for part in self._parts]
+        return [process.pid for process in self._processes]
 
     def compile(self, plans: Sequence[Plan]) -> None:
         """Compile the numba kernels that these jobs need. Raises the errors of LearnerServer.compile()."""
@@ -63,45 +63,55 @@ class LearnerProcesses:
         trials: Sequence[Trial],
         streams: Mapping[int, SharedTrialStream],
         stop: threading.Event,
-        race: TrialPruner,
+        pruner: TrialPruner,
         clock: Clock,
         *,
         hashed: bool,
         on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
     ) -> dict[int, TrialOutcome]:
         """Run the trials. Call compile() first. Raises RunError if a process dies."""
-        race.on_stop = self._stop_trials
+        pruner.on_stop = self._stop_trials
         changed = threading.Condition()
-        sent = self._assign_trials(trials, streams, race, clock, changed)
+        sent = self._assign_trials(trials, streams, pruner, clock, changed)
         try:
-            for part in self._parts:
-                part.start(hashed=hashed)
+            for process in self._processes:
+                process.start(hashed=hashed)
             reported_s = clock.monotonic_s()
             is_halted = False
-            while not all(part.has_ended for part in self._parts):
+
+            while not all(process.has_ended for process in self._processes):
                 if stop.is_set() and not is_halted:
                     is_halted = True
                     self._stop_trials(None)
                 with changed:
                     changed.wait(_POLL_S)
-                for part in self._parts:
-                    part.check()
+                for process in self._processes:
+                    process.check()
                 if (
                     on_progress is not None
                     and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S
                 ):
                     reported_s = clock.monotonic_s()
                     on_progress(
-                        {n: trial for part in self._parts for n, trial in part.looks.items()}
+                        {
+                            number: trial
+                            for process in self._processes
+                            for number, trial in process.progress.items()
+                        }
                     )
-            for part in self._parts:
-                part.check()
+            for process in self._processes:
+                process.check()
         finally:
-            for part in self._parts:
-                part.close()
-        learned = {n: result for part in self._parts for n, result in part.learned.items()}
+            for process in self._processes:
+                process.close()
+
+        outcomes = {
+            number: result
+            for process in self._processes
+            for number, result in process.outcomes.items()
+        }
         return {
-            trial.number: replace(learned[trial.number], reading_s=sent[trial.stream].cpu_time_s)
+            trial.number: replace(outcomes[trial.number], reading_s=sent[trial.stream].cpu_time_s)
             for trial in trials
         }
 
@@ -109,55 +119,67 @@ class LearnerProcesses:
         self,
         trials: Sequence[Trial],
         streams: Mapping[int, SharedTrialStream],
-        judge: TrialMonitor,
+        monitor: TrialMonitor,
         clock: Clock,
         changed: threading.Condition,
     ) -> dict[int, SentStream]:
         """Assign trials to processes in snake order, as later ones often cost more. Return their streams."""
-        dealt: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
-        there_and_back = [*dealt, *reversed(dealt)]
+        trials_by_process: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
+        snake = [*trials_by_process, *reversed(trials_by_process)]
         for place, trial in enumerate(trials):
-            there_and_back[place % len(there_and_back)].append(trial)
-        wanted = [sorted({trial.stream for trial in own}) for own in dealt]
+            snake[place % len(snake)].append(trial)
+
+        streams_by_process = [
+            sorted({trial.stream for trial in assigned}) for assigned in trials_by_process
+        ]
         sent = {
-            number: SentStream(number, stream, clock, followers=sum(number in w for w in wanted))
+            number: SentStream(
+                number,
+                stream,
+                clock,
+                followers=sum(number in needed for needed in streams_by_process),
+            )
             for number, stream in streams.items()
         }
-        followers = {number: iter(range(len(dealt))) for number in sent}
-        self._parts = []
-        for own, numbers in zip(dealt, wanted, strict=True):
-            followed = {number: (sent[number], next(followers[number])) for number in numbers}
-            self._parts.append(_LearnerProcess(self._server, own, followed, judge, changed))
+
+        # Each process takes the next free reader index of each stream that it needs.
+        reader_indexes = {number: iter(range(len(trials_by_process))) for number in sent}
+        self._processes = []
+        for assigned, numbers in zip(trials_by_process, streams_by_process, strict=True):
+            followed = {number: (sent[number], next(reader_indexes[number])) for number in numbers}
+            self._processes.append(
+                _LearnerProcess(self._server, assigned, followed, monitor, changed)
+            )
         return sent
 
     def _stop_trials(self, number: int | None) -> None:
-        for part in self._parts:
-            if number is None or number in part.looks:
-                part.send(Halt(number))
+        for process in self._processes:
+            if number is None or number in process.progress:
+                process.send(Halt(number))
 
 
 class _LearnerProcess:
-    """One training process, with its trials' latest progress (`looks`) and final results (`learned`)."""
+    """One training process, with its trials' latest progress (`progress`) and final results (`outcomes`)."""
 
     def __init__(
         self,
         server: LearnerServer,
         trials: Sequence[Trial],
         streams: Mapping[int, tuple[SentStream, int]],
-        judge: TrialMonitor,
+        monitor: TrialMonitor,
         changed: threading.Condition,
     ) -> None:
         """Fork the process. `streams` maps stream numbers to (stream, this process's reader index)."""
-        self.looks = {
+        self.progress = {
             trial.number: TrialProgress(trial.name, 0, is_learning=True, loss=None)
             for trial in trials
         }
-        self.learned: Mapping[int, TrialOutcome] = {}
+        self.outcomes: Mapping[int, TrialOutcome] = {}
         self.has_ended = False
         self.pid, self._channel = server.fork()
         self._trials = trials
         self._streams = streams
-        self._judge = judge
+        self._monitor = monitor
         self._changed = changed
         self._error: Exception | None = None
         # The stream of each running trial. Replaced rather than mutated, because other threads read it.
@@ -166,7 +188,11 @@ class _LearnerProcess:
         self._threads: list[threading.Thread] = []
 
     def start(self, *, hashed: bool) -> None:
-        self.send(Learn([replace(e, plan=_picklable_plan(e.plan)) for e in self._trials], hashed))
+        self.send(
+            Learn(
+                [replace(trial, plan=_picklable_plan(trial.plan)) for trial in self._trials], hashed
+            )
+        )
         self._start_thread(self._receive_loop)
 
     def send(self, message: object) -> bool:
@@ -218,16 +244,18 @@ class _LearnerProcess:
             case BatchesTaken(stream):
                 self._stream_permits[stream].release()
             case CheckReached(number, blocks):
-                self._judge.record(number, blocks)
+                self._monitor.record(number, blocks)
             case TrialEnded(number, at_end):
                 self._running_trials = {
-                    n: s for n, s in self._running_trials.items() if n != number
+                    trial: its_stream
+                    for trial, its_stream in self._running_trials.items()
+                    if trial != number
                 }
-                self._judge.end_trial(number, at_end=at_end)
+                self._monitor.end_trial(number, at_end=at_end)
             case ProgressReport(trials):
-                self.looks.update(trials)
-            case Finished(learned):
-                self.learned = learned
+                self.progress.update(trials)
+            case Finished(outcomes):
+                self.outcomes = outcomes
                 self.has_ended = True
             case TrialsFailed(error):
                 self._error = error
@@ -235,7 +263,8 @@ class _LearnerProcess:
 
     def _send_batches(self, opened: Opened) -> None:
         """Send training batches to the process, waiting whenever too many are unacknowledged."""
-        number, permits = opened.stream, self._stream_permits[opened.stream]
+        number = opened.stream
+        permits = self._stream_permits[number]
         stream, follower = self._streams[number]
 
         def should_stop() -> bool:

@@ -43,7 +43,7 @@ def run_trials_locally(
     trials: Sequence[Trial],
     streams: Mapping[int, SharedTrialStream],
     stop: threading.Event,
-    race: TrialPruner,
+    pruner: TrialPruner,
     clock: Clock,
     *,
     hashed: bool,
@@ -51,7 +51,7 @@ def run_trials_locally(
 ) -> dict[int, TrialOutcome]:
     """Run all trials in this process, which also reads their streams. See run_trials()."""
     stops = {trial.number: threading.Event() for trial in trials}
-    race.on_stop = lambda number: stops[number].set()
+    pruner.on_stop = lambda number: stops[number].set()
     shared = {
         number: SharedBatches(
             stream.plan,
@@ -63,7 +63,7 @@ def run_trials_locally(
         for number, stream in streams.items()
     }
     return run_trials(
-        trials, shared, stops, stop, race, clock, hashed=hashed, on_progress=on_progress
+        trials, shared, stops, stop, pruner, clock, hashed=hashed, on_progress=on_progress
     )
 
 
@@ -72,7 +72,7 @@ def run_trials(
     streams: Mapping[int, SharedBatches],
     stops: Mapping[int, threading.Event],
     stop: threading.Event,
-    judge: TrialMonitor,
+    monitor: TrialMonitor,
     clock: Clock,
     *,
     hashed: bool,
@@ -89,12 +89,13 @@ def run_trials(
         learners: dict[int, _Learner] = {}
         for trial in trials:
             follower = followers[trial.stream]
-            followers[trial.stream] = followers[trial.stream] + 1
+            followers[trial.stream] += 1
             learner = _Learner(
-                trial, clock, streams[trial.stream], follower, stops[trial.number], judge
+                trial, clock, streams[trial.stream], follower, stops[trial.number], monitor
             )
             stack.callback(learner.close)
             learners[trial.number] = learner
+
         for learner in learners.values():
             learner.start()
         reported_s = clock.monotonic_s()
@@ -110,6 +111,8 @@ def run_trials(
 
 
 class _Learner:
+    """Trains one trial in a thread of its own, and sums its losses by block."""
+
     def __init__(
         self,
         trial: Trial,
@@ -117,23 +120,28 @@ class _Learner:
         shared: SharedBatches,
         follower: int,
         stop: threading.Event,
-        judge: TrialMonitor,
+        monitor: TrialMonitor,
     ) -> None:
         self._trial = trial
         self._stop = stop
-        self._judge = judge
+        self._monitor = monitor
         self._shared = shared
         self._follower = follower
-        number, plan = trial.number, trial.plan
+
+        number = trial.number
+        plan = trial.plan
         self._sums = BlockSums(
             of_numbers=plan.train.metrics.of_numbers or plan.train.metrics.is_ranked,
-            on_full=lambda blocks: judge.record(number, blocks),
+            on_full=lambda blocks: monitor.record(number, blocks),
         )
+
+        # The arguments of BlockSums.add() for each buffered batch.
         self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
         self._examples = self._waiting = 0
         self._training_s = 0.0
         self._error: Exception | None = None
         self._progress: RunProgress | None = None
+
         make_model = partial(Placement(number).make_model, plan.make_model)
         self._run = LocalRun(
             replace(plan, make_model=make_model, train=replace(plan.train, early_stopping=False)),
@@ -190,7 +198,7 @@ class _Learner:
             self._shared.remove_follower(self._follower)
             self._flush_predictions()
             at_end = self._error is None and not self._stop.is_set()
-            self._judge.end_trial(self._trial.number, at_end=at_end)
+            self._monitor.end_trial(self._trial.number, at_end=at_end)
 
     def _record_predictions(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
         """Record a batch's predictions. Runs in the worker's thread."""
@@ -198,6 +206,7 @@ class _Learner:
         self._training_s = thread_cpu_s()
         if batch.labels is None or not batch.size or pass_number(records.partitions[0]) > 0:
             return
+
         labels = batch.labels
         weights = batch.example_counts(batch.labels)
         if labels.ndim > 1:
@@ -208,6 +217,7 @@ class _Learner:
             errors = ranking_errors(predictions, labels, records.slate_starts)
             predictions = np.sqrt(errors, dtype=np.float32)
             labels = np.zeros_like(labels)
+
         self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
         self._waiting += batch.size
         if self._waiting >= _COUNTED_TOGETHER:

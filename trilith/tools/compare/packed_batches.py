@@ -60,7 +60,10 @@ def pack_batch(
     batch = prepared.batch
     lookups = prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
+    # Features with weights stay in the batch as they are.
     weighted = {name: c for name, c in batch.columns.items() if c.weights is not None}
+    present_optional = [name for name in optional if name in records.columns.schema.names]
+
     return PackedBatch(
         prepared=replace(
             prepared,
@@ -72,21 +75,16 @@ def pack_batch(
         fids=np.concatenate(fids) if fids else np.empty(0, np.uint64),
         features=(*batch.columns,),
         offsets={name: c.offsets for name, c in batch.columns.items() if c.offsets is not None},
-        records=_pack_columns(
-            records, [*columns, *(n for n in optional if n in records.columns.schema.names)]
-        ),
+        records=_pack_columns(records, [*columns, *present_optional]),
         lookups=None
         if lookups is None
-        else {
-            table: PackedLookup(
-                lookup.fids,
-                lookup.counts,
-                (*lookup.inverse,),
-                lookup.inverse_index([*lookup.inverse]),
-            )
-            for table, lookup in lookups.items()
-        },
+        else {table: _pack_lookup(lookup) for table, lookup in lookups.items()},
     )
+
+
+def _pack_lookup(lookup: Lookup) -> PackedLookup:
+    features = list(lookup.inverse)
+    return PackedLookup(lookup.fids, lookup.counts, tuple(features), lookup.inverse_index(features))
 
 
 def unpack_batch(packed: PackedBatch) -> PreparedBatch:
@@ -98,6 +96,7 @@ def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     batch = prepared.batch
     records = prepared.records
     lookups = packed.lookups
+
     columns: dict[str, FidColumn] = {}
     begin = 0
     for name in packed.features:
@@ -105,6 +104,7 @@ def unpack_batch(packed: PackedBatch) -> PreparedBatch:
         end = begin + (batch.size if offsets is None else int(offsets[-1]))
         columns[name] = batch.columns.get(name) or FidColumn(packed.fids[begin:end], offsets)
         begin = end
+
     return replace(
         prepared,
         records=replace(records, columns=_unpack_records(packed.records, records)),

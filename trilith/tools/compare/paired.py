@@ -79,14 +79,17 @@ def overall_calibration(blocks: LossBlocks) -> float | None:
 
 
 def _jackknife_difference(first: F64, other: F64, level: float) -> Difference | None:
-    """Return the difference in a metric between two models, with a jackknife confidence margin."""
-    apart = first - other
-    if math.isnan(apart[0]):
+    """Return the difference in a metric between two models, with a jackknife confidence margin.
+
+    first, other: [1 + blocks], the metric over all blocks, and then without each block in turn.
+    """
+    differences = first - other
+    if math.isnan(differences[0]):
         return None
-    n = len(apart) - 1
-    if n < _LEAST_BLOCKS or np.isnan(apart).any():
-        return Difference(float(apart[0]), None)
-    return Difference(float(apart[0]), jackknife_margin(apart[1:], level=level))
+    n = len(differences) - 1
+    if n < _LEAST_BLOCKS or np.isnan(differences).any():
+        return Difference(float(differences[0]), None)
+    return Difference(float(differences[0]), jackknife_margin(differences[1:], level=level))
 
 
 def _jackknife_losses(blocks: LossBlocks) -> F64:
@@ -97,12 +100,12 @@ def _jackknife_calibrations(blocks: LossBlocks) -> F64:
     return _jackknife_ratios(blocks.predictions, blocks.positives)
 
 
-def _jackknife_ratios(above: F64, below: F64) -> F64:
-    """Return sum(above) / sum(below), followed by the n ratios that each omit one element (jackknife)."""
+def _jackknife_ratios(numerators: F64, denominators: F64) -> F64:
+    """Return the ratio of the sums, followed by the n ratios that each omit one element (jackknife)."""
     with np.errstate(divide="ignore", invalid="ignore"):
-        found: F64 = leave_one_out_sums(above) / leave_one_out_sums(below)
-    found[~np.isfinite(found)] = np.nan
-    return found
+        ratios: F64 = leave_one_out_sums(numerators) / leave_one_out_sums(denominators)
+    ratios[~np.isfinite(ratios)] = np.nan
+    return ratios
 
 
 def _jackknife_aucs(blocks: LossBlocks) -> F64:
@@ -111,11 +114,13 @@ def _jackknife_aucs(blocks: LossBlocks) -> F64:
     counts = leave_one_out_sums(blocks.histograms.astype(np.float64))
     negatives = counts[:, 0]
     positives = counts[:, 1]
-    below = np.cumsum(negatives, axis=1) - 0.5 * negatives
+
+    # AUC is the share of (positive, negative) pairs in the right order. A tie in one bin counts half.
+    negatives_below = np.cumsum(negatives, axis=1) - 0.5 * negatives
     pairs = negatives.sum(axis=1) * positives.sum(axis=1)
     with np.errstate(divide="ignore", invalid="ignore"):
-        found: F64 = (positives * below).sum(axis=1) / pairs
-    return found
+        aucs: F64 = (positives * negatives_below).sum(axis=1) / pairs
+    return aucs
 
 
 def _nan_to_none(value: float) -> float | None:

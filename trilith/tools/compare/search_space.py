@@ -37,15 +37,16 @@ class Dimension:
 def parse_dimension(text: str) -> Dimension:
     """Parse KEY=LOW..HIGH or KEY=VALUE,VALUE… into a dimension. Raises JobFileError."""
     key, _, values = text.partition("=")
-    found = _RANGE.fullmatch(values.strip())
-    if found is None:
+    match = _RANGE.fullmatch(values.strip())
+    if match is None:
         try:
-            chosen = parse_variation(text)
+            chosen = parse_variation(text, example="model.dim=4..32")
         except JobFileError as error:
-            raise _option_error(key, error.problems[0].message.replace("4,8", "4..32")) from error
+            raise _option_error(key, error.problems[0].message) from error
         return Dimension(key, chosen.path, chosen.values)
-    is_whole = all(end.lstrip("+-").isdecimal() for end in found.groups())
-    low, high = (float(end) for end in found.groups())
+
+    is_whole = all(end.lstrip("+-").isdecimal() for end in match.groups())
+    low, high = (float(end) for end in match.groups())
     if not low < high:
         raise _option_error(key, f"found {values}; a range must ascend, as in model.dim=4..32")
     by_ratio = low > 0 and high / low >= _BY_RATIO

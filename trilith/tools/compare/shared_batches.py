@@ -111,10 +111,12 @@ class SharedBatches:
 
     def open_stream(self, follower: int, request: StreamRequest) -> Passes:
         """Open the stream for one worker."""
-        has_begun = any(at for state in request.states for at in state.values())
+        has_begun = any(offset for state in request.states for offset in state.values())
         with self._open_lock:
             if self._partitions is None:
-                self._partitions, self._states = request.partitions, request.states
+                self._partitions = request.partitions
+                self._states = request.states
+
         is_partial = has_begun or request.skips or request.only_uneven
         is_shared = not (is_partial or self._shared.has_started(follower))
         if is_shared and list(request.partitions) == list(self._partitions):

@@ -68,36 +68,41 @@ def tune(
         warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
         sampler = optuna.samplers.TPESampler(seed=seed, multivariate=True, constant_liar=True)
     study = optuna.create_study(sampler=sampler)
+
     began_s = clock.monotonic_s()
-    longest_s = 0.0
-    found: list[SearchTrial] = []
-    left = budget.trials
-    while left > 0:
+    longest_round_s = 0.0
+    results: list[SearchTrial] = []
+    trials_left = budget.trials
+    while trials_left > 0:
         round_began_s = clock.monotonic_s()
-        if budget.time_s is not None and round_began_s - began_s + longest_s > budget.time_s:
+        if budget.time_s is not None and round_began_s - began_s + longest_round_s > budget.time_s:
             break
-        requested = [study.ask() for _ in range(min(left, budget.together - (not found)))]
+
+        unchanged: list[Changes] = [] if results else [{}]
+        round_size = min(trials_left, budget.together - len(unchanged))
+        requested = [study.ask() for _ in range(round_size)]
         tried = [_suggest_changes(trial, dimensions) for trial in requested]
-        as_it_is: list[Changes] = [] if found else [{}]
-        trials = compare([*as_it_is, *tried])
+        trials = compare([*unchanged, *tried])
         if trials is None:
             break
+
         losses = _trial_losses(trials)
-        for trial, loss in zip(requested, losses[len(as_it_is) :], strict=True):
+        for trial, loss in zip(requested, losses[len(unchanged) :], strict=True):
             if loss is None:
                 study.tell(trial, state=optuna.trial.TrialState.FAIL)
             else:
                 study.tell(trial, loss)
-        found += [
-            SearchTrial(changes, loss, contender)
-            for changes, loss, contender in zip([*as_it_is, *tried], losses, trials, strict=True)
+
+        results += [
+            SearchTrial(changes, loss, result)
+            for changes, loss, result in zip([*unchanged, *tried], losses, trials, strict=True)
             if loss is not None
         ]
-        found.sort(key=lambda trial: trial.loss)
-        left -= len(requested)
-        longest_s = max(longest_s, clock.monotonic_s() - round_began_s)
-        on_round(found)
-    return found
+        results.sort(key=lambda trial: trial.loss)
+        trials_left -= len(requested)
+        longest_round_s = max(longest_round_s, clock.monotonic_s() - round_began_s)
+        on_round(results)
+    return results
 
 
 def _suggest_changes(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
@@ -120,15 +125,19 @@ def _suggest_value(trial: Any, dimension: Dimension) -> Any:
     return min(dimension.high, max(dimension.low, float(f"{value:.{_DIGITS}g}")))
 
 
-def _trial_losses(contenders: Sequence[TrialResult]) -> list[float | None]:
+def _trial_losses(results: Sequence[TrialResult]) -> list[float | None]:
     """Return each trial's loss, or None if it failed or trained on nothing."""
-    found = rank_trials(contenders)
-    losses: list[float | None] = [None] * len(contenders)
-    for trial in found.contenders if found is not None else ():
-        if trial.error is None and found is not None:
-            behind = trial.against_best.loss
-            is_part = trial.stopped and behind is not None
-            losses[trial.number] = (
-                found.best.loss + behind.value if is_part and behind else trial.loss
-            )
+    losses: list[float | None] = [None] * len(results)
+    findings = rank_trials(results)
+    if findings is None:
+        return losses
+
+    for trial in findings.contenders:
+        if trial.error is not None:
+            continue
+        gap = trial.against_best.loss
+        if trial.stopped and gap is not None:
+            losses[trial.number] = findings.best.loss + gap.value
+        else:
+            losses[trial.number] = trial.loss
     return losses

@@ -92,6 +92,24 @@ class Coverage(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
+class _LogRows(NamedTuple):
+    """All n rows of a log, including the joiner's follow-up examples. Each array has the shape [n].
+
+    names: All columns that occur in the log. numbers: The needed ones, with NaN for a missing value.
+    requests: The number of each row's request, or -1 if it has none.
+    join_keys: Equal for an example and its follow-ups.
+    is_final: Whether the row is the final value of a deferred label.
+    has_reward: Whether the row's batch has the reward column.
+    """
+
+    names: set[str]
+    numbers: dict[str, F64]
+    requests: I64
+    join_keys: U64
+    is_final: Bool
+    has_reward: Bool
+
+
 def column_names(path: str) -> frozenset[str]:
     """Return the names of all columns in a log. Raises the same errors as read_choices()."""
     return frozenset(name for records in _read_records(path) for name in records.schema.names)
@@ -104,29 +122,86 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     SourceSpecError if a column is missing or holds no probabilities, or if too few requests remain. Also raises
     SourceError or CorruptSegmentError.
     """
-    wanted = dict.fromkeys((*columns.numeric_columns, CORRECTS, PLANNED, TIME))
-    keys: list[U64] = []
-    numbers: dict[str, list[F64]] = {name: [] for name in wanted}
-    requests: list[Any] = []
-    known: set[str] = set()
-    finals: list[Bool] = []
+    rows = _read_rows(path, columns)
+    values = rows.numbers
+    is_follow_up = (values[CORRECTS] == 1) & (REQUEST in rows.names)
+    rewards = values[columns.reward]
+    if rows.is_final.any():
+        # A deferred label has no record if nothing happened, so it is 0 once its window has ended.
+        has_ended = rows.has_reward & (values[TIME] <= values[TIME][rows.is_final].max())
+        rewards = np.where(has_ended & np.isnan(rewards), 0, rewards)
+        is_follow_up |= rows.is_final
+
+    notes = []
+    binary, encoding = binary_labels(pa.array(rewards))
+    decodes_all = (np.isnan(binary) == np.isnan(rewards)).all()
+    if encoding not in (None, USUAL_ENCODING) and decodes_all:
+        rewards = binary
+        notes.append(f"{columns.reward} has {encoding}, read as 0/1 as in training")
+    values[columns.reward] = _apply_reward_corrections(rewards, rows.join_keys, is_follow_up)
+
+    is_choice = ~is_follow_up
+    choices = {name: values[name][is_choice] for name in columns.numeric_columns}
+    if (columns.predicted, columns.expected) == SERVED_SCORES:
+        # Models that rank by value log no greedy_score. With predictions of 0, their requests count as in IPS.
+        is_unscored = np.isnan(choices["greedy_score"])
+        choices |= {name: np.where(is_unscored, 0, choices[name]) for name in SERVED_SCORES}
+
+    log, coverage = _build_choices(
+        columns, choices, rows.requests[is_choice], values[PLANNED][is_choice]
+    )
+    return log, coverage._replace(warnings=(*notes, *coverage.warnings))
+
+
+def _read_rows(path: str, columns: ChoiceColumns) -> _LogRows:
+    names: set[str] = set()
+    numbers: dict[str, list[F64]] = {
+        name: [] for name in (*columns.numeric_columns, CORRECTS, PLANNED, TIME)
+    }
+    request_ids: list[Any] = []
+    join_keys: list[U64] = []
+    is_final: list[Bool] = []
     has_reward: list[Bool] = []
+
     for batch in _read_records(path):
         records = _drop_count_only_records(batch, columns.reward)
-        finals.append(final_label_mask(records, columns.reward))
+        names.update(records.schema.names)
+        is_final.append(final_label_mask(records, columns.reward))
         has_reward.append(np.full(records.num_rows, columns.reward in records.schema.names))
-        known.update(records.schema.names)
-        keys.append(compute_join_keys(records)[0][:, 0])
-        for name in wanted:
-            is_there = name in records.schema.names
-            found = parse_numbers(records.column(name)).values if is_there else None
-            if name == columns.reward and found is not None and np.isnan(found).all():
-                found = binary_labels(records.column(name))[0]  # words, such as yes and no
-            numbers[name].append(np.full(records.num_rows, np.nan) if found is None else found)
+        join_keys.append(compute_join_keys(records)[0][:, 0])
+        for name, parts in numbers.items():
+            parts.append(_read_numbers(records, name, is_reward=name == columns.reward))
         if columns.request is not None:
-            is_there = columns.request in records.schema.names
-            ids: Any = records.column(columns.request) if is_there else pa.nulls(records.num_rows)
-            requests.append(ids.cast(pa.string()))
+            has_ids = columns.request in records.schema.names
+            ids: Any = records.column(columns.request) if has_ids else pa.nulls(records.num_rows)
+            request_ids.append(ids.cast(pa.string()))
+    _check_columns(columns, names)
+
+    values = {name: np.concatenate(parts) for name, parts in numbers.items()}
+    requests = np.arange(len(values[columns.reward]))
+    if columns.request is not None:
+        encoded: Any = pa.chunked_array(request_ids).combine_chunks().dictionary_encode()
+        requests = encoded.indices.fill_null(-1).to_numpy()
+    return _LogRows(
+        names,
+        values,
+        requests,
+        np.concatenate(join_keys),
+        np.concatenate(is_final),
+        np.concatenate(has_reward),
+    )
+
+
+def _read_numbers(records: pa.RecordBatch, name: str, *, is_reward: bool) -> F64:
+    if name not in records.schema.names:
+        return np.full(records.num_rows, np.nan)
+    numbers = parse_numbers(records.column(name)).values
+    if is_reward and np.isnan(numbers).all():  # words, such as yes and no
+        numbers, _ = binary_labels(records.column(name))
+    return numbers
+
+
+def _check_columns(columns: ChoiceColumns, known: set[str]) -> None:
     if not known:
         raise SourceSpecError("the log has no records")
     for option, name in columns.columns_by_option():
@@ -135,32 +210,6 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
                 f"there is no column {name}{did_you_mean(name, sorted(known))}; there are {', '.join(sorted(known))}: name "
                 f"the right one with {option}"
             )
-    values = {name: np.concatenate(parts) for name, parts in numbers.items()}
-    n = len(values[columns.reward])
-    request = np.arange(n)
-    if columns.request is not None:
-        encoded: Any = pa.chunked_array(requests).combine_chunks().dictionary_encode()
-        request = encoded.indices.fill_null(-1).to_numpy()
-    corrects = (values[CORRECTS] == 1) & (REQUEST in known)
-    rewards = values[columns.reward]
-    notes = []
-    if (is_final := np.concatenate(finals)).any():
-        # A deferred label has no record if nothing happened, so it is 0 once its window has ended.
-        has_ended = np.concatenate(has_reward) & (values[TIME] <= values[TIME][is_final].max())
-        rewards = np.where(has_ended & np.isnan(rewards), 0, rewards)
-        corrects |= is_final
-    binary, encoding = binary_labels(pa.array(rewards))
-    if encoding not in (None, USUAL_ENCODING) and (np.isnan(binary) == np.isnan(rewards)).all():
-        rewards = binary
-        notes = [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
-    values[columns.reward] = _apply_reward_corrections(rewards, np.concatenate(keys), corrects)
-    firsts = {name: values[name][~corrects] for name in columns.numeric_columns}
-    if (columns.predicted, columns.expected) == SERVED_SCORES:
-        # Models that rank by value log no greedy_score. With predictions of 0, their requests count as in IPS.
-        is_unscored = np.isnan(firsts[SERVED_SCORES[1]])
-        firsts |= {name: np.where(is_unscored, 0, firsts[name]) for name in SERVED_SCORES}
-    log, coverage = _build_choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
-    return log, coverage._replace(warnings=(*notes, *coverage.warnings))
 
 
 def _drop_count_only_records(records: pa.RecordBatch, reward: str) -> pa.RecordBatch:
@@ -172,19 +221,23 @@ def _drop_count_only_records(records: pa.RecordBatch, reward: str) -> pa.RecordB
     return filter_rows(records, is_example | final_label_mask(records, reward))
 
 
-def _apply_reward_corrections(rewards: F64, keys: U64, corrects: Bool) -> F64:
+def _apply_reward_corrections(rewards: F64, keys: U64, is_follow_up: Bool) -> F64:
     """Give each row the reward of the follow-up example with the same key, if there is one."""
-    later = np.flatnonzero(corrects & ~np.isnan(rewards))
-    if not len(later):
+    follow_ups = np.flatnonzero(is_follow_up & ~np.isnan(rewards))
+    if not len(follow_ups):
         return rewards
-    later = later[np.argsort(keys[later])]
-    match = later[np.minimum(np.searchsorted(keys[later], keys), len(later) - 1)]
+    follow_ups = follow_ups[np.argsort(keys[follow_ups])]
+    match = follow_ups[np.minimum(np.searchsorted(keys[follow_ups], keys), len(follow_ups) - 1)]
     return np.where(keys[match] == keys, rewards[match], rewards)
 
 
 def _build_choices(
     columns: ChoiceColumns, values: dict[str, F64], request: I64, planned: F64
 ) -> tuple[LoggedChoices, Coverage]:
+    """Sort the rows by request and position, and keep the requests whose rows are all usable.
+
+    planned: Each item's position in the server's slate if the client reported what it showed, or else NaN.
+    """
     n = len(request)
     place = np.arange(n) if columns.place is None else values[columns.place]
     order = np.lexsort((place, request))
@@ -193,29 +246,38 @@ def _build_choices(
     planned = planned[order]
     values = {name: column[order] for name, column in values.items()}
     propensity = values[columns.propensity]
+
     usable: Bool = (request >= 0) & (propensity > 0) & (propensity <= 1)
     for array in values.values():
         usable &= np.isfinite(array)
     if isinstance(columns.target, str):
         usable &= (values[columns.target] >= 0) & (values[columns.target] <= 1)
-    starts = np.flatnonzero(np.diff(request, prepend=-2))
-    number = np.cumsum(np.diff(request, prepend=-2) != 0) - 1
+
+    # Number the requests from 0, and the rows within each request. The positions must have no gaps.
+    is_first = np.diff(request, prepend=-2) != 0  # no request has the number -2
+    starts = np.flatnonzero(is_first)
+    request_of_row = np.cumsum(is_first) - 1
+    rank = np.arange(n) - starts[request_of_row]
     if columns.place is not None and columns.request is not None and usable.any():
-        usable &= place - place[usable].min() == np.arange(n) - starts[number]
+        usable &= place - place[usable].min() == rank
+
     # A propensity is conditional on the items above it, so it holds only in a prefix of the server's slate.
     is_reported = ~np.isnan(planned)
-    is_changed = is_reported & (np.isnan(propensity) | (planned != np.arange(n) - starts[number]))
+    is_changed = is_reported & (np.isnan(propensity) | (planned != rank))
     usable &= ~is_changed
-    reported, changed = (len(np.unique(number[rows])) for rows in (is_reported, is_changed))
+    reported = len(np.unique(request_of_row[is_reported]))
+    changed = len(np.unique(request_of_row[is_changed]))
+
     # Keep all positions of a request or none, because a weight is a product over positions.
-    whole = np.bincount(number, ~usable, len(starts)) == 0
-    kept = whole[number]
-    if whole.sum() < 2:
+    is_request_kept = np.bincount(request_of_row, ~usable, len(starts)) == 0
+    kept = is_request_kept[request_of_row]
+    if is_request_kept.sum() < 2:
         why = f"clients changed the slate of {changed:,} requests, whose propensities are therefore unknown"
         raise SourceSpecError(
             "fewer than two requests have all that an estimate needs: a numeric reward, a propensity "
             f"in (0, 1] and a target probability; {why if changed else _describe_missing_data(columns, values)}"
         )
+
     warnings = [*_check_probabilities(columns, values)]
     if reported:
         warnings.append(
@@ -229,7 +291,7 @@ def _build_choices(
 
     target = columns.target
     log = LoggedChoices(
-        requests=(np.cumsum(whole) - 1)[number[kept]],
+        requests=(np.cumsum(is_request_kept) - 1)[request_of_row[kept]],
         rewards=values[columns.reward][kept],
         propensities=propensity[kept],
         targets=np.full(int(kept.sum()), target)
@@ -245,10 +307,10 @@ def _check_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) -> I
     """Yield a warning for each column with values outside [0, 1]. Raises SourceSpecError if it has many."""
     for option, name in columns.columns_by_option():
         if option in ("--propensity", "--target"):
-            given = values[name][~np.isnan(values[name])]
-            count = np.count_nonzero((given < 0) | (given > 1))
-            problem = f"column {name} is outside [0, 1] in {count:,} of {len(given):,} rows"
-            if count > _MOST_INVALID * len(given):
+            present = values[name][~np.isnan(values[name])]
+            count = np.count_nonzero((present < 0) | (present > 1))
+            problem = f"column {name} is outside [0, 1] in {count:,} of {len(present):,} rows"
+            if count > _MOST_INVALID * len(present):
                 raise SourceSpecError(
                     f"{problem}; {option} needs the probability that its policy picks the logged item. "
                     "A deterministic policy has 1 if it picks that item, and otherwise 0"

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 _LEAST_EFFECTIVE = 100
 # The mean weight may miss 1 by this much, as with rounded propensities, or by this many standard errors.
-_WEIGHT_TOLERANCE, _WEIGHT_ERRORS = 0.03, 4
+_WEIGHT_TOLERANCE = 0.03
+_WEIGHT_ERRORS = 4
 
 
 class Estimate(NamedTuple):
@@ -73,39 +74,45 @@ def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     count = int(log.requests[-1]) + 1
     starts = np.searchsorted(log.requests, np.arange(count))
     ratios = log.targets / log.propensities
-    weights, above = _cumulative_products(ratios, log.requests, starts)
+    weights, weights_above = _cumulative_products(ratios, log.requests, starts)
 
     def sum_by_request(values: F64) -> F64:
         return np.bincount(log.requests, values, count).astype(np.float64)
 
-    width = NormalDist().inv_cdf((1 + confidence) / 2) / np.sqrt(count)
+    margin_per_deviation = NormalDist().inv_cdf((1 + confidence) / 2) / np.sqrt(count)
 
     def mean_with_interval(values: F64) -> Estimate:
         value = float(values.mean())
-        margin = float(values.std(ddof=1) * width)
+        margin = float(values.std(ddof=1) * margin_per_deviation)
         return Estimate(value, value - margin, value + margin)
 
+    # SNIPS is Σ w r / Σ w at each position.
     places = np.arange(len(weights)) - starts[log.requests]
-    seen = np.bincount(places)
-    mean_weights = np.maximum(np.bincount(places, weights) / seen, 1e-300)
-    rewards = np.bincount(places, weights * log.rewards) / seen / mean_weights
+    rows_per_place = np.bincount(places)
+    mean_weights = np.maximum(np.bincount(places, weights) / rows_per_place, 1e-300)
+    snips = np.bincount(places, weights * log.rewards) / rows_per_place / mean_weights
     # Linearize with the delta method, separately for each position.
-    moved = rewards[places] + weights * (log.rewards - rewards[places]) / mean_weights[places]
-    last = weights[np.append(starts[1:], len(weights)) - 1]
+    snips_terms = snips[places] + weights * (log.rewards - snips[places]) / mean_weights[places]
+
+    # Doubly robust: the model's estimate for the target policy, plus the model's weighted error.
     robust = None
     if log.predicted is not None and log.expected is not None:
-        beyond = weights * (log.rewards - log.predicted)
-        robust = mean_with_interval(sum_by_request(above * log.expected + beyond))
-    effective = float(last.sum() ** 2 / max((last**2).sum(), 1e-300))
-    warning = _miscalibration_warning(weights[starts]) or _miscalibration_warning(last)
+        weighted_errors = weights * (log.rewards - log.predicted)
+        robust = mean_with_interval(sum_by_request(weights_above * log.expected + weighted_errors))
+
+    # A whole slate has the weight of its last position. The effective size is (Σ w)² / Σ w².
+    slate_weights = weights[np.append(starts[1:], len(weights)) - 1]
+    effective = float(slate_weights.sum() ** 2 / max((slate_weights**2).sum(), 1e-300))
+    warning = _miscalibration_warning(weights[starts]) or _miscalibration_warning(slate_weights)
     if effective < _LEAST_EFFECTIVE:
         warning = "the policies differ too much for this log: do not trust these estimates"
+
     return Estimates(
         requests=count,
         effective=effective,
         logged=mean_with_interval(sum_by_request(log.rewards)),
         ips=mean_with_interval(sum_by_request(weights * log.rewards)),
-        snips=mean_with_interval(sum_by_request(moved)),
+        snips=mean_with_interval(sum_by_request(snips_terms)),
         doubly_robust=robust,
         warnings=(warning,) if warning else (),
     )
@@ -130,7 +137,7 @@ def _cumulative_products(ratios: F64, requests: I64, starts: I64) -> tuple[F64, 
     above = np.ones(len(ratios))
     places = np.arange(len(ratios)) - starts[requests]
     for place in range(1, int(places.max()) + 1):
-        at = np.flatnonzero(places == place)
-        above[at] = weights[at - 1]
-        weights[at] *= above[at]
+        rows = np.flatnonzero(places == place)
+        above[rows] = weights[rows - 1]
+        weights[rows] *= above[rows]
     return weights, above

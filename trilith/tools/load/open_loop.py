@@ -67,7 +67,8 @@ class Recording:
 
     def __post_init__(self) -> None:
         n = len(self.due_s)
-        self.begun_s, self.ended_s = np.full(n, np.nan), np.full(n, np.nan)
+        self.begun_s = np.full(n, np.nan)
+        self.ended_s = np.full(n, np.nan)
         self.statuses = [""] * n
         self.had_caller = np.zeros(n, dtype=np.bool_)
         self.staleness_s = np.full(n, np.nan)
@@ -168,25 +169,28 @@ class OpenLoop:
             number = next(self._request_numbers)
             if number >= len(self._due_s):
                 return
+
             due_s = self._due_s[number]
             wait_s = due_s - self._elapsed_s()
             if wait_s > 0.0:
                 recording.had_caller[number] = True
                 if stop.wait(wait_s):
                     return
+
             begun_s = self._elapsed_s()
             left_s = due_s + self._deadline_s - begun_s
             if left_s <= 0.0:
-                recording.ended_s[number], recording.statuses[number] = begun_s, UNSENT
+                recording.ended_s[number] = begun_s
+                recording.statuses[number] = UNSENT
                 continue
-            recording.begun_s[number], recording.sent_us[number] = begun_s, self._clock.now_us()
+
+            recording.begun_s[number] = begun_s
+            recording.sent_us[number] = self._clock.now_us()
             try:
                 response = self._request(number, left_s)
             except PredictError as error:
-                recording.ended_s[number], recording.statuses[number] = (
-                    self._elapsed_s(),
-                    error.status,
-                )
+                recording.ended_s[number] = self._elapsed_s()
+                recording.statuses[number] = error.status
                 with self._lock:
                     recording.faults.setdefault(error.status, str(error))
             else:

@@ -58,10 +58,13 @@ def format_milliseconds(value: float | None) -> str:
 
 
 class _Timeline:
+    """Divides a recording into equal intervals by the time at which each request was due."""
+
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
         self.is_responded: Bool = np.array(recording.statuses) == OK
         self.is_over: Bool = np.array(recording.statuses) != ""
+
         # A single request may be due at time 0.
         length_s = float(recording.due_s[-1]) or 1.0
         edges = np.linspace(0.0, length_s, min(_MOST_POINTS, max(2, int(length_s))) + 1)
@@ -71,14 +74,14 @@ class _Timeline:
         self._cuts[-1] = len(recording.due_s)
 
     def make_series(
-        self, values: F64, which: Bool, figure: Callable[[F64], Any], color: int, name: str
+        self, values: F64, is_selected: Bool, aggregate: Callable[[F64], Any], color: int, name: str
     ) -> Series:
         """Return a series that aggregates the selected values per interval, with gaps for empty intervals."""
-        found = []
+        points = []
         for begin, end in zip(self._cuts[:-1], self._cuts[1:], strict=True):
-            some = values[begin:end][which[begin:end]]
-            found.append(float(figure(some)) if len(some) else None)
-        return Series(name, self.middles, found, color)
+            selected = values[begin:end][is_selected[begin:end]]
+            points.append(float(aggregate(selected)) if len(selected) else None)
+        return Series(name, self.middles, points, color)
 
 
 def _latency_plot(timeline: _Timeline) -> Plot:

@@ -42,15 +42,27 @@ def find_max_rate(
     that `stop` interrupts is omitted.
     """
     steps: list[RampStep] = []
-    low = high = 0.0
+    passing_rate: float | None = None
+    failing_rate: float | None = None
     rate = first_per_s
-    while len(steps) < _MOST_STEPS and not (low and high and high <= low * _CLOSE):
+    while len(steps) < _MOST_STEPS:
         recording = measure(rate)
         if stop.is_set():
             break
         steps.append(build_ramp_step(rate, recording, wanted))
-        low, high = (rate, high) if steps[-1].holds else (low, rate)
-        rate = (low * high) ** 0.5 if low and high else 2 * low or high / 2
+        if steps[-1].holds:
+            passing_rate = rate
+        else:
+            failing_rate = rate
+
+        if failing_rate is None:
+            rate *= 2
+        elif passing_rate is None:
+            rate /= 2
+        elif failing_rate > passing_rate * _CLOSE:
+            rate = (passing_rate * failing_rate) ** 0.5
+        else:
+            break
     return steps
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.serving.requests import packed_request
-from trilith.serving.server.impressions import REQUEST
+from trilith.serving.server.impression_columns import REQUEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -39,22 +39,22 @@ def read_requests(
     Consecutive rows with the same request_id form one request. Without that column, every `candidates` rows
     do. Columns that the model does not read are dropped.
     """
-    several = {feature.name for feature in features if feature.multi_valued}
+    multi_valued = {feature.name for feature in features if feature.multi_valued}
     objects = _read_json_requests(path)
     if objects is not None:
         for context, rows in objects:
-            yield _pack_request(context, rows, several)
+            yield _pack_request(context, rows, multi_valued)
         return
     for rows in _group_requests(
         _read_batches(path), {feature.name for feature in features}, candidates, path
     ):
-        yield _pack_request({}, rows, several)
+        yield _pack_request({}, rows, multi_valued)
 
 
-def _pack_request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.PredictRequest:
+def _pack_request(context: Row, rows: Sequence[Row], multi_valued: set[str]) -> pb.PredictRequest:
     """Pack a request, moving columns that are equal in all rows into the context."""
     columns = {
-        name: [_split_multi_value(row.get(name), name in several) for row in rows]
+        name: [_split_multi_value(row.get(name), name in multi_valued) for row in rows]
         for name in dict.fromkeys(name for row in rows for name in row)
     }
     common = {
@@ -63,14 +63,17 @@ def _pack_request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.Pr
         if len(rows) > 1 and all(value == values[0] for value in values)
     }
     if len(common) == len(columns):
-        common = {}
-    given = {name: _split_multi_value(value, name in several) for name, value in context.items()}
-    own = {name: values for name, values in columns.items() if name not in common}
-    return packed_request({**given, **common}, own)
+        common = {}  # the candidates need at least one column
+
+    context_values = {
+        name: _split_multi_value(value, name in multi_valued) for name, value in context.items()
+    }
+    candidates = {name: values for name, values in columns.items() if name not in common}
+    return packed_request({**context_values, **common}, candidates)
 
 
-def _split_multi_value(value: Any, is_several: bool) -> Any:
-    if is_several and isinstance(value, str):
+def _split_multi_value(value: Any, is_multi_valued: bool) -> Any:
+    if is_multi_valued and isinstance(value, str):
         return value.split("|") if value else None
     return value
 
@@ -79,21 +82,23 @@ def _group_requests(
     batches: Iterable[pa.RecordBatch], names: set[str], size: int, path: str
 ) -> Iterator[list[Row]]:
     rows: list[Row] = []
-    last: Any = None
+    previous_id: Any = None
     for batch in batches:
         known = [name for name in batch.schema.names if name in names]
         if not known:
             raise SourceSpecError(
                 f"{path} has none of the columns that the model reads: {', '.join(sorted(names))}"
             )
+
         has_ids = REQUEST in batch.schema.names
         ids = batch.column(REQUEST).to_pylist() if has_ids else [None] * batch.num_rows
-        for row, this in zip(batch.select(known).to_pylist(), ids, strict=True):
-            if rows and (this != last if has_ids else len(rows) >= size):
+        for row, request_id in zip(batch.select(known).to_pylist(), ids, strict=True):
+            starts_request = request_id != previous_id if has_ids else len(rows) >= size
+            if rows and starts_request:
                 yield rows
                 rows = []
             rows.append(row)
-            last = this
+            previous_id = request_id
     if rows:
         yield rows
 
@@ -118,8 +123,8 @@ def _read_json_requests(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
         return None
     with file.open(encoding="utf-8", errors="replace") as opened:
         text = opened.read(_MOST_TEXT)
-    found = _iter_json_values(file, text)
-    first = next(found, None)
+    documents = _iter_json_values(file, text)
+    first = next(documents, None)
     if not isinstance(first, dict) or "candidates" not in first:
         return None
     return _parse_json_requests(file, _iter_json_values(file, text))
@@ -138,20 +143,20 @@ def _parse_json_requests(file: Path, documents: Iterable[Any]) -> Iterator[tuple
 def _iter_json_values(file: Path, text: str) -> Iterator[Any]:
     """Yield the JSON values in `text`, ignoring a last value truncated by the size limit."""
     decoder = json.JSONDecoder()
-    at = _skip_whitespace(text, 0)
+    position = _skip_whitespace(text, 0)
     for number in count():
-        if at == len(text):
+        if position == len(text):
             return
         try:
-            value, end = decoder.raw_decode(text, at)
+            value, end = decoder.raw_decode(text, position)
         except ValueError as error:
             if len(text) >= _MOST_TEXT:
                 return
             raise SourceError(file.name, number, f"not JSON: {error}") from error
         yield value
-        at = _skip_whitespace(text, end)
+        position = _skip_whitespace(text, end)
 
 
-def _skip_whitespace(text: str, at: int) -> int:
-    found = _SPACE.match(text, at)
-    return at if found is None else found.end()
+def _skip_whitespace(text: str, position: int) -> int:
+    match = _SPACE.match(text, position)
+    return position if match is None else match.end()

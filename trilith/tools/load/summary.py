@@ -89,33 +89,36 @@ def summarize(recording: Recording) -> LoadSummary:
     sent = due & (statuses != UNSENT)
     lag_s = np.where(sent, recording.begun_s, recording.ended_s) - recording.due_s
     late = due & (lag_s > _LATE_S)
-    # A single request may be due at 0.
+
+    # Each rate counts until its last event, but at least until the last request was due.
+    # If the only request was due at 0, the length of the whole test is used instead.
     seconds = float(np.max(recording.due_s, where=due, initial=0.0)) or recording.ended_at_s
     seconds = max(seconds, 1e-9)
     sent_s = max(float(np.max(recording.begun_s, where=sent, initial=0.0)), seconds)
+    responded_s = max(float(np.max(recording.ended_s, where=responded, initial=0.0)), seconds)
+
     failed = Counter(statuses[due & ~responded].tolist())
     newest_us = recording.newest_event_ts_us[responded]
     epochs = recording.epochs[responded]
-    n = int(due.sum())
-    answers = int(responded.sum())
+    requests = int(due.sum())
+    responses = int(responded.sum())
     return LoadSummary(
-        requests=n,
+        requests=requests,
         seconds=seconds,
-        asked_per_s=n / seconds,
+        asked_per_s=requests / seconds,
         sent_per_s=int(sent.sum()) / sent_s,
-        answered_per_s=answers
-        / max(float(np.max(recording.ended_s, where=responded, initial=0.0)), seconds),
+        answered_per_s=responses / responded_s,
         latency_ms=percentiles((recording.ended_s - recording.due_s)[responded] * 1e3),
         failed=dict(failed.most_common()),
         faults=dict(recording.faults),
         staleness_s=percentiles(recording.staleness_s[responded]),
         event_age_s=percentiles((recording.sent_us[responded] - newest_us)[newest_us > 0] / 1e6),
-        newest_event_ts_us=int(newest_us[-1]) if answers else 0,
+        newest_event_ts_us=int(newest_us[-1]) if responses else 0,
         models=dict(recording.models),
-        epochs=(int(epochs.min()), int(epochs.max())) if answers else None,
-        unknown_ids=recording.unknown_ids / max(answers, 1),
-        late=int(late.sum()) / max(n, 1),
-        driver_late=int((late & recording.had_caller).sum()) / max(n, 1),
+        epochs=(int(epochs.min()), int(epochs.max())) if responses else None,
+        unknown_ids=recording.unknown_ids / max(responses, 1),
+        late=int(late.sum()) / max(requests, 1),
+        driver_late=int((late & recording.had_caller).sum()) / max(requests, 1),
         driver_cpu=recording.cpu_s / max(recording.ended_at_s, 1e-9),
     )
 
@@ -124,5 +127,5 @@ def percentiles(values: F64) -> dict[str, float]:
     """Return the percentiles by name, or nothing if there are no values."""
     if not len(values):
         return {}
-    found = np.percentile(values, list(PERCENTILES.values()))
-    return dict(zip(PERCENTILES, found.tolist(), strict=True))
+    results = np.percentile(values, list(PERCENTILES.values()))
+    return dict(zip(PERCENTILES, results.tolist(), strict=True))

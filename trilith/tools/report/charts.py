@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from dataclasses import dataclass
 from html import escape
@@ -20,6 +21,7 @@ _FORMAT = re.compile(r"\{:(\+?),?\.(\d)f\}(.*)")
 _DIGITS = 6
 # The number of bars in a histogram. The chart is too narrow to show more.
 _BARS = 48
+_NO_DATA = '<p class="nothing">nothing was measured</p>'
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,9 @@ def latency_chart(latencies_ms: F64) -> str:
     """Return a histogram of latencies as HTML, without the slowest 0.5 %."""
     high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
     counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
+    if not counts.any():
+        return _NO_DATA
+
     return _chart_placeholder(
         "Latency distribution",
         {
@@ -89,15 +94,15 @@ def latency_chart(latencies_ms: F64) -> str:
             "edges": _round_for_display(edges.tolist()),
             "series": [{"name": "requests", "color": 0}],
             "data": [[_round_for_display(edges[:-1].tolist()), counts.tolist()]],
-        }
-        if counts.any()
-        else None,
+        },
     )
 
 
 def line_chart(chart: LineChart) -> str:
     """Return the chart as HTML. The page draws the legend."""
-    known = any(y is not None for series in chart.series for y in series.ys)
+    if all(y is None for series in chart.series for y in series.ys):
+        return _NO_DATA
+
     return _chart_placeholder(
         chart.label,
         {
@@ -119,38 +124,33 @@ def line_chart(chart: LineChart) -> str:
                 for series in chart.series
                 if len(series.xs)
             ],
-        }
-        if known
-        else None,
+        },
     )
 
 
-def _chart_placeholder(label: str, spec: dict[str, Any] | None) -> str:
-    """Return the HTML placeholder of a chart, or a note if `spec` is None. `label` is for screen readers."""
-    if spec is None:
-        return '<p class="nothing">nothing was measured</p>'
-    reported = escape(json.dumps(spec, separators=(",", ":")))
-    return (
-        f'<div class="plot" role="img" aria-label="{escape(label)}" data-chart="{reported}"></div>'
-    )
+def _chart_placeholder(label: str, spec: dict[str, Any]) -> str:
+    """Return the HTML element in which the browser draws a chart. `label` is for screen readers."""
+    data = escape(json.dumps(spec, separators=(",", ":")))
+    return f'<div class="plot" role="img" aria-label="{escape(label)}" data-chart="{data}"></div>'
 
 
 def _parse_value_format(value_format: str) -> dict[str, Any]:
-    found = _FORMAT.fullmatch(value_format)
-    if found is None:
+    match = _FORMAT.fullmatch(value_format)
+    if match is None:
         raise ValueError(
             f"unsupported chart value format {value_format}; use a fixed-point format such as {{:.2f}} s"
         )
-    return {"signed": bool(found[1]), "decimals": int(found[2]), "unit": found[3]}
+    return {"signed": bool(match[1]), "decimals": int(match[2]), "unit": match[3]}
 
 
 def _round_for_display(values: Sequence[float | None]) -> list[float | None]:
     """Round values to display precision, and replace NaN with None."""
-    return [
-        None
-        if value is None or value != value
-        else float(f"{value:.{_DIGITS}g}")
-        if abs(value) < 10**_DIGITS
-        else round(value)
-        for value in values
-    ]
+    return [_round_value(value) for value in values]
+
+
+def _round_value(value: float | None) -> float | None:
+    if value is None or math.isnan(value):
+        return None
+    if abs(value) >= 10**_DIGITS:
+        return round(value)  # a Unix time needs all its digits
+    return float(f"{value:.{_DIGITS}g}")

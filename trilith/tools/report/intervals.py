@@ -10,8 +10,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-WIDTH, HEIGHT = 620, 300
-RIGHT, TOP, BOTTOM = WIDTH - 14, 16, HEIGHT - 46
+# The size of the drawing, and the edges of the plot within it, in pixels.
+WIDTH = 620
+HEIGHT = 300
+RIGHT = WIDTH - 14
+TOP = 16
+BOTTOM = HEIGHT - 46
 _ROUND_STEPS = (1.0, 2.0, 2.5, 5.0, 10.0)
 # The width reserved for names, and how many characters fit in it.
 _LEFT = 218
@@ -35,48 +39,48 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
     shown = intervals[:MOST_INTERVALS]
     if not shown:
         return svg_frame(label, [svg_text("nothing was measured", _LEFT, (TOP + BOTTOM) / 2)])
+
     low = min(0.0, *(interval.value - (interval.margin or 0.0) for interval in shown))
     high = max(0.0, *(interval.value + (interval.margin or 0.0) for interval in shown))
-    x = build_axis(low, high, _LEFT, RIGHT)
-    step = (BOTTOM - TOP) / len(shown)
-    parts = []
-    for tick in x.ticks:
-        at = x.to_pixel(tick)
-        parts.append(svg_element("line", x1=at, x2=at, y1=TOP, y2=BOTTOM, class_="grid"))
-        anchor = "end" if at > RIGHT - 4 else "middle"
-        parts.append(
-            svg_text(x.format_tick(tick), at, BOTTOM + 18, text_anchor=anchor, class_="tick")
-        )
-    zero = x.to_pixel(0.0)
-    parts.append(svg_element("line", x1=zero, x2=zero, y1=TOP, y2=BOTTOM, class_="mark"))
-    middle = (_LEFT + RIGHT) / 2
-    parts.append(svg_text(x_label, middle, HEIGHT - 8, text_anchor="middle", class_="label"))
-    for number, interval in enumerate(shown):
-        y = TOP + step * (number + 0.5)
-        name = (
-            interval.name
-            if len(interval.name) <= _NAME_LETTERS
-            else f"{interval.name[: _NAME_LETTERS - 1]}…"
-        )
-        parts.append(svg_text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
-        at = x.to_pixel(interval.value)
-        caption = f"{interval.name}: {interval.value:+.5f}"
-        if interval.margin is not None:
-            ends = (
-                x.to_pixel(interval.value - interval.margin),
-                x.to_pixel(interval.value + interval.margin),
-            )
-            parts.append(
-                svg_element(
-                    "line", x1=ends[0], x2=ends[1], y1=y, y2=y, class_=f"line c{interval.color}"
-                )
-            )
-            caption += f" ± {interval.margin:.5f}"
-        dot = svg_element("title", caption)
-        parts.append(
-            svg_element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{interval.color}")
-        )
+    axis = build_axis(low, high, _LEFT, RIGHT)
+
+    parts = list(_draw_axis(axis, x_label))
+    row_height = (BOTTOM - TOP) / len(shown)
+    for row, interval in enumerate(shown):
+        parts += _draw_interval(interval, axis, y=TOP + row_height * (row + 0.5))
     return svg_frame(label, parts)
+
+
+def _draw_axis(axis: Axis, label: str) -> Iterable[str]:
+    """Yield the grid with its ticks, the zero line and the label."""
+    for tick in axis.ticks:
+        x = axis.to_pixel(tick)
+        anchor = "end" if x > RIGHT - 4 else "middle"
+        yield svg_element("line", x1=x, x2=x, y1=TOP, y2=BOTTOM, class_="grid")
+        yield svg_text(axis.format_tick(tick), x, BOTTOM + 18, text_anchor=anchor, class_="tick")
+
+    zero = axis.to_pixel(0.0)
+    yield svg_element("line", x1=zero, x2=zero, y1=TOP, y2=BOTTOM, class_="mark")
+    yield svg_text(label, (_LEFT + RIGHT) / 2, HEIGHT - 8, text_anchor="middle", class_="label")
+
+
+def _draw_interval(interval: ConfidenceInterval, axis: Axis, y: float) -> Iterable[str]:
+    """Yield a row's name, a line for its margin, and a dot for its value."""
+    name = interval.name
+    if len(name) > _NAME_LETTERS:
+        name = f"{name[: _NAME_LETTERS - 1]}…"
+    yield svg_text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong")
+
+    caption = f"{interval.name}: {interval.value:+.5f}"
+    if interval.margin is not None:
+        left = axis.to_pixel(interval.value - interval.margin)
+        right = axis.to_pixel(interval.value + interval.margin)
+        yield svg_element("line", x1=left, x2=right, y1=y, y2=y, class_=f"line c{interval.color}")
+        caption += f" ± {interval.margin:.5f}"
+
+    tooltip = svg_element("title", caption)
+    x = axis.to_pixel(interval.value)
+    yield svg_element("circle", tooltip, cx=x, cy=y, r=4.5, class_=f"bar c{interval.color}")
 
 
 @dataclass(frozen=True, slots=True)

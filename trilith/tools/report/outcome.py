@@ -20,7 +20,12 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.summary import WindowSummary
 
 _OF_LABELS = (
-    *("click_rate", "auc", "log_loss", "base_rate_log_loss", "normalized_entropy", "calibration"),
+    "click_rate",
+    "auc",
+    "log_loss",
+    "base_rate_log_loss",
+    "normalized_entropy",
+    "calibration",
 )
 _OF_WORKERS = ("workers", "active_workers", "idle_workers_reason")
 
@@ -29,75 +34,106 @@ def run_results(
     name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
 ) -> dict[str, Any]:
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
-    totals = metrics.totals()
-    ranking = metrics.ranking()
-    windows = metrics.windows()
-    latest = recent_metrics(windows)
-    retrieval = metrics.retrieval
+    results: dict[str, Any] = {"job": name}
+    if metrics.earnings is not None:
+        problem = diagnose_closed_loop(metrics.earnings)
+        results |= metrics.earnings.metrics()
+        results["loop_problem"] = None if problem is None else str(problem)
+
     verdict = assess_job_quality(metrics, progress.drifting_columns)
-    freshness = metrics.freshness()
-    plain = metrics.plain_order()
-    loop = metrics.earnings
-    problem = diagnose_closed_loop(metrics.earnings)
-    found: dict[str, Any] = {
-        "job": name,
-        **({} if loop is None else {**loop.metrics(), "loop_problem": problem and str(problem)}),
+    underperformance = progress.underperformance
+    new_examples = progress.examples - progress.examples_before
+    results |= {
         "verdict": verdict.text,
         "verdict_good": verdict.good,
-        "likely_cause": progress.underperformance and progress.underperformance.cause,
+        "likely_cause": None if underperformance is None else underperformance.cause,
         "elapsed_s": progress.elapsed_s,
         "examples": progress.examples,
         "examples_before": progress.examples_before,
-        "examples_per_s": (progress.examples - progress.examples_before)
-        / max(progress.elapsed_s, 1e-9),
-        **{name: getattr(totals, name) for name in _OF_LABELS if metrics.spec.has_labels},
-        **({} if totals.errors is None else totals.to_dict()),
-        **({} if ranking is None else ranking.to_dict()),
-        **({} if plain is None else {**plain.metrics(), "recent_clicks": plain.rule}),
-        **({} if retrieval is None else {"top_k": retrieval.k, **retrieval.total().to_dict()}),
+        "examples_per_s": new_examples / max(progress.elapsed_s, 1e-9),
+    }
+    results |= _overall_metrics(metrics)
+    results |= _progress_counts(progress)
+    results |= _metrics_over_time(metrics)
+    results["groups"] = {
+        column: {value: summary.to_dict() for value, summary in metrics.groups(column).items()}
+        for column in metrics.spec.group_by
+    }
+
+    if metrics.served:
+        results["examples_served"] = metrics.served
+        results["served_notice"] = served_predictions_note(metrics)
+    if labels := per_label_quality(metrics):
+        results["labels"] = labels
+    if digest is not None:
+        results["digest"] = digest
+    return results
+
+
+def _overall_metrics(metrics: ProgressiveMetrics) -> dict[str, Any]:
+    """Return the whole-run metrics that apply to this kind of job."""
+    results: dict[str, Any] = {}
+    totals = metrics.totals()
+    if metrics.spec.has_labels:
+        results |= {name: getattr(totals, name) for name in _OF_LABELS}
+    if totals.errors is not None:
+        results |= totals.to_dict()
+
+    ranking = metrics.ranking()
+    if ranking is not None:
+        results |= ranking.to_dict()
+    baseline = metrics.plain_order()
+    if baseline is not None:
+        results |= {**baseline.metrics(), "recent_clicks": baseline.rule}
+    if metrics.retrieval is not None:
+        results |= {"top_k": metrics.retrieval.k, **metrics.retrieval.total().to_dict()}
+    return results
+
+
+def _progress_counts(progress: RunProgress) -> dict[str, Any]:
+    results: dict[str, Any] = {
         "rows": progress.rows,
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
-        **{name: getattr(progress, name) for name in _OF_WORKERS if progress.workers > 1},
-        **progress.skew._asdict(),
-        **progress.counts(),
-        **({"passes": progress.passes} if progress.passes else {}),
+    }
+    if progress.workers > 1:
+        results |= {name: getattr(progress, name) for name in _OF_WORKERS}
+    results |= progress.skew._asdict()
+    results |= progress.counts()
+    if progress.passes:
+        results["passes"] = progress.passes
+
+    return results | {
         "quarantined": sum(progress.quarantined.values()),
         "event_ts_us": progress.event_ts_us,
         "quarantined_by_reason": dict(progress.quarantined),
         "recipe": progress.recipe,
-        "windows": _per_window_metrics(windows, metrics),
-        "freshness": None if freshness is None else freshness.to_dict(),
-        "freshness_verdict": describe_freshness(freshness),
-        "frozen_check": frozen_check_results(metrics),
-        "latest_half": None if latest is None else latest.to_dict(),
-        "groups": {
-            column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
-            for column in metrics.spec.group_by
-        },
     }
-    if not metrics.spec.has_labels:
-        del found["freshness"], found["freshness_verdict"], found["frozen_check"]
-    if retrieval is not None and (half := retrieval.second_half_summary()) is not None:
-        found["latest_half"] = (found["latest_half"] or {}) | half.to_dict(coverage=False)
-    if metrics.served:
-        found |= {
-            "examples_served": metrics.served,
-            "served_notice": served_predictions_note(metrics),
-        }
-    labels = per_label_quality(metrics)
-    if labels:
-        found["labels"] = labels
-    if digest is not None:
-        found["digest"] = digest
-    return found
+
+
+def _metrics_over_time(metrics: ProgressiveMetrics) -> dict[str, Any]:
+    """Return the metrics of each window, of a frozen model, and of the latest half of the stream."""
+    windows = metrics.windows()
+    results: dict[str, Any] = {"windows": _per_window_metrics(windows, metrics)}
+    if metrics.spec.has_labels:
+        freshness = metrics.freshness()
+        results["freshness"] = None if freshness is None else freshness.to_dict()
+        results["freshness_verdict"] = describe_freshness(freshness)
+        results["frozen_check"] = frozen_check_results(metrics)
+
+    latest = recent_metrics(windows)
+    results["latest_half"] = None if latest is None else latest.to_dict()
+    top_k = None if metrics.retrieval is None else metrics.retrieval.second_half_summary()
+    if top_k is not None:
+        results["latest_half"] = (results["latest_half"] or {}) | top_k.to_dict(coverage=False)
+    return results
 
 
 def _per_window_metrics(
     windows: list[WindowSummary], metrics: ProgressiveMetrics
 ) -> list[dict[str, Any]]:
     """Return each window's metrics. A window without sampled requests has no top-k metrics."""
-    found: dict[int, dict[str, Any]] = {
+    by_begin: dict[int, dict[str, Any]] = {
         window.begin_us: {
             "begin_us": window.begin_us,
             "end_us": window.end_us,
@@ -106,9 +142,12 @@ def _per_window_metrics(
         }
         for window in windows
     }
-    for begin_us, end_us, summary in metrics.retrieval.windows() if metrics.retrieval else ():
+    if metrics.retrieval is None:
+        return list(by_begin.values())
+
+    for begin_us, end_us, summary in metrics.retrieval.windows():
         if not metrics.spec.has_labels:
-            found[begin_us] = {"begin_us": begin_us, "end_us": end_us}
-        if begin_us in found:
-            found[begin_us] |= summary.to_dict(coverage=False)
-    return list(found.values())
+            by_begin[begin_us] = {"begin_us": begin_us, "end_us": end_us}
+        if begin_us in by_begin:
+            by_begin[begin_us] |= summary.to_dict(coverage=False)
+    return list(by_begin.values())

@@ -18,7 +18,7 @@ _MOST_POINTS = 120
 # A point with fewer examples is mostly noise.
 _LEAST_EXAMPLES = 30
 # When more samples than this are kept, every second one is dropped.
-_MOST_LOOKS = 600
+_MOST_SAMPLES = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +39,10 @@ class Run:
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
         verdict = assess_job_quality(self.metrics, self.final.drifting_columns)
-        found = self.final.underperformance
-        if found is None:
+        diagnosis = self.final.underperformance
+        if diagnosis is None:
             return verdict
-        return Verdict(verdict.good, f"{verdict.text} Likely cause: {found.cause}.")
+        return Verdict(verdict.good, f"{verdict.text} Likely cause: {diagnosis.cause}.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +58,18 @@ def windows_to_points(
 ) -> list[Point]:
     """Merge adjacent metric windows into about `most` chart points of at least `least` examples each."""
     examples = sum(window.metrics.examples for window in windows)
-    wanted = max(least, examples / most)
+    examples_per_point = max(least, examples / most)
     groups: list[list[WindowSummary]] = [[]]
     for window in windows:
-        if sum(window.metrics.examples for window in groups[-1]) >= wanted:
+        if sum(window.metrics.examples for window in groups[-1]) >= examples_per_point:
             groups.append([])
         groups[-1].append(window)
-    if len(groups) > 1 and sum(window.metrics.examples for window in groups[-1]) < wanted:
+
+    # A last group that is too small joins the previous one.
+    if (
+        len(groups) > 1
+        and sum(window.metrics.examples for window in groups[-1]) < examples_per_point
+    ):
         last = groups.pop()
         groups[-1] += last
     return [_merge_into_point(group) for group in groups if group]
@@ -87,7 +92,7 @@ class RunHistory:
         if self._seen % self._stride == 0:
             self._samples.append(progress)
         self._seen += 1
-        if len(self._samples) > _MOST_LOOKS:
+        if len(self._samples) > _MOST_SAMPLES:
             self._samples = self._samples[::2]
             self._stride *= 2
 

@@ -33,16 +33,27 @@ if TYPE_CHECKING:
 # The report marks calibration as bad if it differs from 1 by more than this. Such errors would distort bids in an auction.
 _CALIBRATED_WITHIN = 0.1
 _GROUP_HEADINGS = (
-    *("examples", "rate", "log loss", "baseline", "norm. entropy", "AUC", "calibration"),
+    "examples",
+    "rate",
+    "log loss",
+    "baseline",
+    "norm. entropy",
+    "AUC",
+    "calibration",
 )
 
 _NUMBER_HEADINGS = (
-    *("examples", "mean label", "mean prediction", "RMSE", "baseline", "mean absolute error"),
+    "examples",
+    "mean label",
+    "mean prediction",
+    "RMSE",
+    "baseline",
+    "mean absolute error",
 )
 
 
-def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "") -> Page:
-    """Build a training run's report. `found` holds the metrics to list, and `subtitle` replaces the default."""
+def build_run_report(run: Run, results: Mapping[str, object], *, subtitle: str = "") -> Page:
+    """Build a training run's report. `results` holds the metrics to list, and `subtitle` replaces the default."""
     return Page(
         title=run.name,
         subtitle=subtitle or _subtitle(run),
@@ -57,7 +68,7 @@ def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "
         ),
         metrics=tuple(
             (name, format_by_unit(name, value))
-            for name, value in found.items()
+            for name, value in results.items()
             if isinstance(value, int | float)
             and not isinstance(value, bool)
             and (name != "event_ts_us" or run.record_us is None)  # omit a simulated event time
@@ -70,23 +81,23 @@ def build_run_report(run: Run, found: Mapping[str, object], *, subtitle: str = "
 
 
 def run_tiles(run: Run) -> tuple[Tile, ...]:
-    total = run.metrics.totals()
+    """Return a run's headline metrics: its quality first, and then its counts."""
     final = run.final
-    rejected = sum(final.quarantined.values())
-    learned = final.examples - final.examples_before
-    per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
-    own = (
-        _classification_tiles(run, total)
-        if total.errors is None
-        else _regression_tiles(total, total.errors)
-    )
-    return (
-        *(
-            Tile(name.capitalize(), value, note)
-            for name, value, note in format_loop_metrics(final.loop)
-        ),
-        *_retrieval_tiles(run),
-        *(own if run.metrics.spec.has_labels else ()),
+    tiles = [
+        Tile(name.capitalize(), value, note)
+        for name, value, note in format_loop_metrics(final.loop)
+    ]
+    tiles += _retrieval_tiles(run)
+    if run.metrics.spec.has_labels:
+        total = run.metrics.totals()
+        if total.errors is None:
+            tiles += _classification_tiles(run, total)
+        else:
+            tiles += _regression_tiles(total, total.errors)
+
+    new_examples = final.examples - final.examples_before
+    per_s = new_examples / final.elapsed_s if final.elapsed_s > 0 else None
+    tiles += [
         Tile(
             "Examples",
             f"{final.examples:,}",
@@ -97,22 +108,25 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
             f"{final.rows:,}",
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),
-        Tile("Quarantined", f"{rejected:,}", "invalid records"),
-        *(Tile(name.capitalize(), value, "") for name, value in final.skew.display_rows()),
-    )
+        Tile("Quarantined", f"{sum(final.quarantined.values()):,}", "invalid records"),
+    ]
+    tiles += [Tile(name.capitalize(), value) for name, value in final.skew.display_rows()]
+    return tuple(tiles)
 
 
 def _retrieval_tiles(run: Run) -> tuple[Tile, ...]:
     top = None if run.metrics.retrieval is None else run.metrics.retrieval.total()
     if top is None or top.hit_rate is None or top.popular_hit_rate is None:
         return ()
-    apart = top.hit_rate - top.popular_hit_rate
+
+    gain = top.hit_rate - top.popular_hit_rate
+    is_significant = abs(gain) > (top.difference_margin or 0.0)
     return (
         Tile(
             f"HR@{top.k}, all items",
             formatting.format_metric(top.hit_rate),
             f"± {formatting.format_metric(top.margin)}; recently popular: {formatting.format_metric(top.popular_hit_rate)}",
-            apart > 0 if abs(apart) > (top.difference_margin or 0.0) else None,
+            good=gain > 0 if is_significant else None,
         ),
         Tile(
             f"NDCG@{top.k}, all items",
@@ -192,20 +206,21 @@ def freshness_tile(run: Run) -> list[Tile]:
 def _ranking_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     """Return report tiles for AUC and ranking metrics, with the popularity baseline if measured."""
     ranking = run.metrics.ranking()
-    plain = run.metrics.plain_order()
-    if plain is None:
+    baseline = run.metrics.plain_order()
+    if baseline is None:
         tiles = [Tile("AUC", formatting.format_metric(total.auc), "random: 0.5")]
     else:
-        tiles = [_baseline_tile("AUC", total.auc, plain.rule, plain.auc)]
+        tiles = [_baseline_tile("AUC", total.auc, baseline.rule, baseline.auc)]
     if ranking is None:
         return tiles
+
     others = f"NDCG@{ranking.k} {formatting.format_metric(ranking.ndcg)}, MRR {formatting.format_metric(ranking.mrr)}"
     name = "GAUC, within impressions"
-    if plain is None:
+    if baseline is None:
         return [*tiles, Tile(name, formatting.format_metric(ranking.gauc), others)]
     return [
         *tiles,
-        _baseline_tile(name, ranking.gauc, plain.rule, plain.gauc),
+        _baseline_tile(name, ranking.gauc, baseline.rule, baseline.gauc),
         Tile(
             f"NDCG@{ranking.k}",
             formatting.format_metric(ranking.ndcg),
@@ -214,12 +229,12 @@ def _ranking_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     ]
 
 
-def _baseline_tile(name: str, own: float | None, rule: str, other: float | None) -> Tile:
-    is_better = None if own is None or other is None else own > other
+def _baseline_tile(name: str, value: float | None, rule: str, baseline: float | None) -> Tile:
+    is_better = None if value is None or baseline is None else value > baseline
     return Tile(
         name,
-        formatting.format_metric(own),
-        f"by {rule}: {formatting.format_metric(other)}",
+        formatting.format_metric(value),
+        f"by {rule}: {formatting.format_metric(baseline)}",
         is_better,
     )
 
@@ -233,6 +248,7 @@ def _subtitle(run: Run) -> str:
         text += f", {100 * total.click_rate:.3g} % of them positive"
     if windows and run.record_us is None:
         text += f"; events from {_format_day(windows[0].begin_us)} to {_format_day(run.final.event_ts_us)}"
+
     if not run.metrics.spec.has_labels:
         return f"{text}. A sample of the events was predicted before it was trained on."
     how = (
@@ -250,9 +266,9 @@ def _label_table(run: Run) -> list[DataTable]:
     labels = per_label_quality(run.metrics)
     if not labels:
         return []
-    rows = tuple((name, *format_label_row(found)) for name, found in labels.items())
+    rows = tuple((name, *format_label_row(quality)) for name, quality in labels.items())
     bad = frozenset(
-        at for at, found in enumerate(labels.values()) if found["verdict_good"] is False
+        row for row, quality in enumerate(labels.values()) if quality["verdict_good"] is False
     )
     return [DataTable("By label", CAPTION, ("label", *HEADINGS), rows, bad)]
 
@@ -266,8 +282,10 @@ def _group_tables(run: Run) -> list[DataTable]:
             for number, metrics in enumerate(groups.values())
             if (metrics.share_of_baseline or 0) >= 1 and not run.metrics.spec.is_ranked
         )
-        guess = "rate" if run.metrics.totals().errors is None else "mean"
-        headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
+
+        is_binary = run.metrics.totals().errors is None
+        guess = "rate" if is_binary else "mean"
+        headings = _GROUP_HEADINGS if is_binary else _NUMBER_HEADINGS
         caption = (
             f"Groups in red are no better than always predicting the group's {guess}."
             if worse
@@ -289,10 +307,10 @@ def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
     errors = metrics.errors
     mean = metrics.click_rate
     if errors is not None and mean is not None:
-        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
+        amounts = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
         return (
             f"{metrics.examples:,}",
-            *map(formatting.format_amount, found),
+            *map(formatting.format_amount, amounts),
             formatting.format_amount(errors.mean_absolute),
         )
     return (

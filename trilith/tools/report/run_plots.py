@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,7 @@ SINCE_START = "seconds since the start"
 # Fewer points do not make a useful line.
 _LEAST_POINTS = 3
 # Progress is sampled twice a second. Shorter runs get no plots of rows and speed.
-_LEAST_LOOKS = 8
+_LEAST_SAMPLES = 8
 # The frozen model sees only a sample, so use fewer and larger points.
 _MOST_COMPARED = 24
 _LEAST_COMPARED = 200
@@ -45,24 +46,32 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
             _auc_plot(run, points),
             _calibration_plot(run, points),
         ]
-    if len(run.history) >= _LEAST_LOOKS:
-        plots += [embedding_count_plot(run.history)] if run.metrics.spec.has_labels else []
+    if len(run.history) >= _LEAST_SAMPLES:
+        if run.metrics.spec.has_labels:
+            plots.append(embedding_count_plot(run.history))
         plots.append(throughput_plot(run.history))
     return tuple(plots)
 
 
 def closed_loop_plots(run: Run) -> list[Plot]:
     """Plot a closed loop's clicks per request and the concentration of its first position."""
-    if (earnings := run.metrics.earnings) is None:
+    earnings = run.metrics.earnings
+    if earnings is None:
         return []
-    least = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
+
+    # Merge consecutive periods until they have enough requests, and plot them at their middle.
+    least_requests = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
     points = {}
-    times = []
-    held = Traffic()
+    starts_s = []
+    merged = Traffic()
     for start_s, traffic in earnings.periods(earnings.spec.pending_s):
-        times.append(start_s)
-        if (held := combine_traffic([held, traffic])).requests >= least:
-            points[(times[0] + start_s) / 2], times, held = held, [], Traffic()
+        starts_s.append(start_s)
+        merged = combine_traffic([merged, traffic])
+        if merged.requests >= least_requests:
+            points[(starts_s[0] + start_s) / 2] = merged
+            starts_s = []
+            merged = Traffic()
+
     plots = []
     for name, meaning in (
         ("clicks_per_request", "Each click counts at the time of its request; higher is better."),
@@ -90,6 +99,8 @@ def _retrieval_plots(run: Run) -> list[Plot]:
     points = metrics.windows(max(_LEAST_REQUESTS, requests / _MOST_STEPS))
     if len(points) < _LEAST_POINTS:
         return []
+
+    # The x axis counts seconds, or records if the stream has no event times.
     xs = [(window.begin_us + window.end_us) / 2 / (run.record_us or 1e6) for window in points]
     plots = []
     for title, name, meaning in (
@@ -161,18 +172,17 @@ def freshness_plot(run: Run) -> list[Plot]:
     freshness = run.metrics.freshness()
     if freshness is None:
         return []
-    both = [
-        windows_to_points(
-            [pair[which] for pair in freshness.windows], most=_MOST_COMPARED, least=_LEAST_COMPARED
-        )
-        for which in range(2)
-    ]
-    if len(both[0]) < _LEAST_POINTS:
+
+    to_points = partial(windows_to_points, most=_MOST_COMPARED, least=_LEAST_COMPARED)
+    live_points = to_points([window for window, _ in freshness.windows])
+    frozen_points = to_points([window for _, window in freshness.windows])
+    if len(live_points) < _LEAST_POINTS:
         return []
+
     age = format_duration(freshness.frozen_s)
-    live = _metric_series("live", run, both[0], lambda metrics: metrics.log_loss, 0)
+    live = _metric_series("live", run, live_points, lambda metrics: metrics.log_loss, color=0)
     frozen = _metric_series(
-        f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3
+        f"frozen {age} before", run, frozen_points, lambda metrics: metrics.log_loss, color=3
     )
     return [
         Plot.from_chart(
@@ -238,10 +248,10 @@ def throughput_plot(history: Sequence[RunProgress]) -> Plot:
     )
     speed = Series(
         "examples per second",
-        [other.elapsed_s for _, other in steps],
+        [later.elapsed_s for _, later in steps],
         [
-            max(0, other.examples - first.examples) / (other.elapsed_s - first.elapsed_s)
-            for first, other in steps
+            max(0, later.examples - earlier.examples) / (later.elapsed_s - earlier.elapsed_s)
+            for earlier, later in steps
         ],
         0,
     )
@@ -257,23 +267,26 @@ def throughput_plot(history: Sequence[RunProgress]) -> Plot:
 def _downsample_history(history: Sequence[RunProgress]) -> list[RunProgress]:
     """Downsample the progress history to at most about _MOST_STEPS samples."""
     least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
-    found: list[RunProgress] = []
+    kept: list[RunProgress] = []
     for sample in history:
-        if not found or sample.elapsed_s - found[-1].elapsed_s > least_s:
-            found.append(sample)
-    return found
+        if not kept or sample.elapsed_s - kept[-1].elapsed_s > least_s:
+            kept.append(sample)
+    return kept
 
 
 def _metric_series(
     name: str,
     run: Run,
     points: Sequence[Point],
-    of: Callable[[MetricSummary], float | None],
+    metric_of: Callable[[MetricSummary], float | None],
     color: int,
 ) -> Series:
+    """Return a metric's line. Baselines have the color 1, and are dashed."""
     per_record_s = 1.0 if run.record_us is None else run.record_us / 1e6
     xs = [point.at_s / per_record_s for point in points]
-    return Series(name, xs, [of(point.metrics) for point in points], color, dashed=color == 1)
+    return Series(
+        name, xs, [metric_of(point.metrics) for point in points], color, dashed=color == 1
+    )
 
 
 def _time_chart(

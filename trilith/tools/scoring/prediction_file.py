@@ -63,8 +63,8 @@ class _JsonLinesWriter:
 
     def write(self, rows: Rows) -> None:
         for values in zip(*rows.values(), strict=True):
-            found = dict(zip(self._columns, values, strict=True))
-            self._file.write(json.dumps(found, ensure_ascii=False) + "\n")
+            record = dict(zip(self._columns, values, strict=True))
+            self._file.write(json.dumps(record, ensure_ascii=False) + "\n")
 
 
 class _ParquetWriter:

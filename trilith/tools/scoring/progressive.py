@@ -38,12 +38,12 @@ _NO_ITEM = -1
 class _Numbering(NamedTuple):
     """The information that maps a partition's offsets to record numbers in its input file.
 
-    title: The index of the file among the input files.
+    file_index: The index of the file among the input files.
     first: The number of the partition's first record, since a partition may be only part of a file.
     order: If the partition was sorted, the original position of the record at each offset.
     """
 
-    title: int
+    file_index: int
     first: int
     order: I64 | None
 
@@ -75,7 +75,7 @@ class ProgressivePredictions:
         self._spill = Spill(folder)
         self._lock = threading.Lock()
         self._numberings: dict[str, _Numbering] = {}
-        self._titles: dict[str, int] = {}
+        self._file_indexes: dict[str, int] = {}
         self._pending: list[_Rows] = []
         self._pending_rows = 0
 
@@ -84,7 +84,7 @@ class ProgressivePredictions:
         numbers, offsets = records.sources()
         items = records.item_indices()
         in_file = records.file_records()
-        found = [
+        parts = [
             _Rows(
                 record.partition,
                 np.array([record.offset]),
@@ -95,13 +95,14 @@ class ProgressivePredictions:
             for record in records.rejected
         ]
         for number in np.unique(numbers).tolist():
-            own = numbers == number
-            values = _DROPPED if predictions is None else predictions[own]
-            found.append(
-                _Rows(records.partitions[number], offsets[own], in_file[own], items[own], values)
+            rows = numbers == number
+            values = _DROPPED if predictions is None else predictions[rows]
+            parts.append(
+                _Rows(records.partitions[number], offsets[rows], in_file[rows], items[rows], values)
             )
+
         with self._lock:
-            self._pending += found
+            self._pending += parts
             self._pending_rows += len(offsets) + len(records.invalid_records)
             if self._pending_rows >= SORTED_AT_ONCE:
                 self._spill_pending()
@@ -110,8 +111,8 @@ class ProgressivePredictions:
         """Write the file after training has ended, and return its counts. Raises RunError."""
         self._spill_pending()
         partitions = self._source.partitions()
-        titles = {*self._titles, *map(_file_display_name, partitions)}
-        has_partitions = len(titles) > 1 or self._source.is_live
+        file_names = {*self._file_indexes, *map(_file_display_name, partitions)}
+        has_partitions = len(file_names) > 1 or self._source.is_live
         columns: dict[str, pa.DataType] = {
             **({PARTITION: pa.string()} if has_partitions else {}),
             RECORD: pa.int64(),
@@ -119,6 +120,7 @@ class ProgressivePredictions:
             **dict.fromkeys(self._prediction_columns, pa.float32()),
             REJECTED: pa.string(),
         }
+
         counts = ScoreCounts()
         with open_predictions(name, columns) as writer:
             for unsorted in self._spill.drain():
@@ -144,6 +146,8 @@ class ProgressivePredictions:
     def _spill_partition(self, partition: str, parts: list[_Rows]) -> None:
         numbering = self._get_numbering(partition)
         width = len(self._prediction_columns)
+
+        # Map offsets to record numbers in the input file, by undoing negative sampling, shuffling and sorting.
         offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         in_file = np.concatenate([part.in_file for part in parts])
@@ -151,16 +155,19 @@ class ProgressivePredictions:
         if numbering.order is not None:
             records = numbering.order[records]
         records += numbering.first
+
         items = np.concatenate([part.items for part in parts])
         values = np.full((len(offsets), width), np.nan, np.float32)
         reasons = np.full(len(offsets), None, object)
         end = 0
         for part in parts:
-            rows = slice(end, end := end + len(part.offsets))
+            rows = slice(end, end + len(part.offsets))
+            end = rows.stop
             if isinstance(part.predictions, str):
                 reasons[rows] = part.predictions
             else:
                 values[rows] = part.predictions.reshape(-1, width)
+
         batch = pa.RecordBatch.from_pydict(
             {
                 PARTITION: pa.repeat(_file_display_name(partition), len(offsets)),
@@ -173,20 +180,23 @@ class ProgressivePredictions:
                 REJECTED: pa.array(reasons, pa.string()),
             }
         )
+
         # A drawn negative is not a record of the input.
         real = np.flatnonzero(drawn == 0)
-        files = (numbering.title << _PARTITION_SHIFT) + records[real] // SORTED_AT_ONCE
+        files = (numbering.file_index << _PARTITION_SHIFT) + records[real] // SORTED_AT_ONCE
         self._spill.add(batch.take(arrow_array(real)), files)
 
     def _get_numbering(self, partition: str) -> _Numbering:
         if partition not in self._numberings:
-            title = _file_display_name(partition)
-            if title not in self._titles:
-                for name in (*map(_file_display_name, self._source.partitions()), title):
-                    self._titles.setdefault(name, len(self._titles))
+            file_name = _file_display_name(partition)
+            if file_name not in self._file_indexes:
+                for name in (*map(_file_display_name, self._source.partitions()), file_name):
+                    self._file_indexes.setdefault(name, len(self._file_indexes))
             first = FilePart.from_name(partition).first
-            found = _Numbering(self._titles[title], first, self._record_order(partition))
-            self._numberings[partition] = found
+            numbering = _Numbering(
+                self._file_indexes[file_name], first, self._record_order(partition)
+            )
+            self._numberings[partition] = numbering
         return self._numberings[partition]
 
     def _record_order(self, partition: str) -> I64 | None:

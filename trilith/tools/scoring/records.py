@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from trilith.model.assembly.explode import ExplodeSpec
 
 # A date in too large a unit, such as a spreadsheet's day number, falls in 1970. So do streams that count from 0.
-_YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
+_YEAR_1971_US = 31_536_000_000_000
+_YEAR_1990_US = 631_152_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,20 +77,21 @@ class ExampleReader:
         self._now_us = now_us
         self._has_real_dates = trained_until_us >= _YEAR_1990_US
         self._explode = _unlabeled_explode_spec(examples, available)
+
         statistics = self._features.statistics
         self._needs_slates = statistics is not None and statistics.has_slate_statistics
         wanted = self._features.slate_columns if self._needs_slates else ()
         self.slate_columns = tuple(filter(has, wanted))
         self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
+
         self._event_time = None
+        self.lacks_time = False
         reads_clock = any(feature.reads == "time" for feature in self._features.features)
         if reads_clock and isinstance(examples.event_time, EventTimeSpec):
-            self._event_time = examples.event_time
-        self.lacks_time = self._event_time is not None and (
-            self._event_time.column not in available
-        )
-        if self.lacks_time:
-            self._event_time = None
+            if examples.event_time.column in available:
+                self._event_time = examples.event_time
+            else:
+                self.lacks_time = True
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -107,29 +109,36 @@ class ExampleReader:
 
     def build_examples(self, chunk: EventChunk) -> ScoringExamples:
         """Build scoring examples from records that form complete slates. Raises FeatureError."""
-        times, mistimed = self._read_times(chunk.columns)
+        times, time_rejections = self._read_times(chunk.columns)
         columns = chunk.columns
         rows = np.arange(chunk.columns.num_rows)
-        without: dict[int, str] = {}
+        rows_without_examples: dict[int, str] = {}
         unusable: dict[int, str] = {}
+
         if self._explode is not None:
             exploded = self._explode.explode(columns)
             columns = exploded.columns
             rows = exploded.records
-            without = {row: found.reason for row, found in exploded.rejections.items()}
+            rows_without_examples = {
+                row: rejection.reason for row, rejection in exploded.rejections.items()
+            }
             if self._explode.label_after is not None:
                 mark = self._explode.label_after
                 unmarked = np.flatnonzero(null_mask(columns.column(LABEL))).tolist()
                 unusable = dict.fromkeys(unmarked, f"explode: an item has no {mark!r}")
+
         times = times[rows]
-        if mistimed:
-            of_time = ((at, mistimed.get(row)) for at, row in enumerate(rows.tolist()))
-            unusable |= {at: reason for at, reason in of_time if reason is not None}
+        if time_rejections:
+            for example, row in enumerate(rows.tolist()):
+                if row in time_rejections:
+                    unusable[example] = time_rejections[row]
+
         columns, _ = self._features.with_computed_columns(columns)
         extracted = self._features.extract(columns, times, requested=True)
-        for at, found in extracted.rejections.items():
-            unusable.setdefault(at, found.reason)
+        for example, rejection in extracted.rejections.items():
+            unusable.setdefault(example, rejection.reason)
         usable = np.delete(np.arange(extracted.size), list(unusable))
+
         slates = None
         if self._needs_slates and len(usable):
             keys = self.slate_keys(chunk.columns)[rows]
@@ -140,6 +149,7 @@ class ExampleReader:
             if (earliest != times[usable]).any():
                 times[usable] = earliest
                 extracted = self._features.extract(columns, times, requested=True)
+
         batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
         return ScoringExamples(
             columns=columns,
@@ -149,7 +159,7 @@ class ExampleReader:
             batch=select_rows(batch, usable) if unusable or slates is not None else batch,
             usable=usable,
             unusable=unusable,
-            without=without,
+            without=rows_without_examples,
             slates=slates,
         )
 
@@ -163,7 +173,7 @@ class ExampleReader:
         if self._has_real_dates:
             problem = "falls in 1970, long before the model's events; write it in the unit or format of the job's event_time"
             rows.reject(times < _YEAR_1971_US, "event_time", self._event_time.column, problem)
-        return times, {row: found.reason for row, found in rows.rejections.items()}
+        return times, {row: rejection.reason for row, rejection in rows.rejections.items()}
 
 
 def _unlabeled_explode_spec(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:

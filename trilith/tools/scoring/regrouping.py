@@ -69,7 +69,7 @@ def regroup_by_slate(
     chunks: Iterable[EventChunk], slate_keys: Callable[[pa.RecordBatch], U64], spill: Spill
 ) -> Iterator[EventChunk]:
     """Regroup records into chunks that contain only complete slates. Input order is not preserved."""
-    nowhere = Span("", 0, 0)
+    no_span = Span("", 0, 0)
     for chunk in chunks:
         columns = chunk.columns
         rows = pa.RecordBatch.from_arrays(
@@ -78,12 +78,16 @@ def regroup_by_slate(
         )
         spill.add(rows, (slate_keys(columns) % np.uint64(_FILES)).astype(np.int64))
         # Unreadable records belong to no slate.
-        yield replace(chunk, span=nowhere, offsets=chunk.offsets[:0], columns=columns.slice(0, 0))
+        yield replace(chunk, span=no_span, offsets=chunk.offsets[:0], columns=columns.slice(0, 0))
+
+    # Each file has whole slates. Cut it at the first slate after every DEFAULT_CHUNK_ROWS rows.
     for rows in spill.drain():
         keys = slate_keys(rows)
         order = np.argsort(keys, kind="stable")
-        begins = equal_run_bounds(keys[order])[:-1]
-        cuts = begins[equal_run_bounds(begins // DEFAULT_CHUNK_ROWS)[1:-1]]
+        slate_starts = equal_run_bounds(keys[order])[:-1]
+        cuts = slate_starts[equal_run_bounds(slate_starts // DEFAULT_CHUNK_ROWS)[1:-1]]
         for part in np.split(order, cuts):
-            own = rows.take(arrow_array(np.sort(part)))
-            yield EventChunk(nowhere, own.column(_OFFSET).to_numpy(), own.drop_columns([_OFFSET]))
+            records = rows.take(arrow_array(np.sort(part)))
+            yield EventChunk(
+                no_span, records.column(_OFFSET).to_numpy(), records.drop_columns([_OFFSET])
+            )

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.records import ExampleReader, ScoringExamples
     from trilith.tools.scoring.scorers import Scorer
 
-RECORD, ITEM, REJECTED = "record", "item", "rejected"
+RECORD = "record"
+ITEM = "item"
+REJECTED = "rejected"
 # The number of records whose output rows are sorted at once.
 SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
 
@@ -88,6 +90,8 @@ def score_records(
         for _, rows in score_chunks(chunks):
             writer.write(rows)
         return counts
+
+    # Slates are scored out of order, so an extra last column keeps the record number to sort by.
     # Predictions are held as float64, which keeps their short decimal form.
     schema = pa.schema(types | dict.fromkeys(prediction_columns(reader), pa.float64()))
     with TemporaryDirectory(prefix="trilith-") as folder:
@@ -112,37 +116,47 @@ def _score_chunk(
     keep: Sequence[str],
 ) -> tuple[I64, dict[str, list[Any]]]:
     """Score a chunk. Return each output row's input record number (ascending), and the output columns."""
-    # For each output row: its record, the chunk's row, its item, and why it has no prediction.
-    found: list[tuple[int, int | None, int | None, str | None]] = []
+    # These lists have an entry for each output row. The examples come first, then the rows of the
+    # chunk that gave no example, and then the records that could not be read.
+    chunk_rows: list[int] = []  # ends before the unreadable records
+    items: list[int | None] = []
+    reasons: list[str | None] = []
     predicted: dict[int, list[str]] = {}
     if examples is not None:
-        offsets = chunk.offsets.tolist()
-        entries = enumerate(zip(examples.rows.tolist(), examples.items.tolist(), strict=True))
-        found += [
-            (offsets[row], row, item, examples.unusable.get(at)) for at, (row, item) in entries
-        ]
-        found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
-        if len(examples.usable):
-            scores: F32 = scorer.score(examples).reshape(-1, len(reader.answers))
-            if reader.value is not None:
-                scores = np.column_stack([scores, reader.value.expected(scores)])
-            # Convert via strings, which use the fewest digits that identify each float32.
-            written = scores.astype(str).tolist()
-            predicted = dict(zip(examples.usable.tolist(), written, strict=True))
-    found += [(record.offset, None, None, record.reason) for record in chunk.rejected]
-    records = np.array([row[0] for row in found], np.int64)
+        chunk_rows = [*examples.rows.tolist(), *examples.without]
+        items += examples.items.tolist()
+        reasons += map(examples.unusable.get, range(len(items)))
+        reasons += examples.without.values()
+        predicted = _predict_as_strings(examples, reader, scorer)
+    reasons += [record.reason for record in chunk.rejected]
+    items += [None] * (len(reasons) - len(items))
+    unreadable = [record.offset for record in chunk.rejected]
+    records = np.array(chunk.offsets[chunk_rows].tolist() + unreadable, np.int64)
+
     order = np.argsort(records, kind="stable").tolist()
-    rows: dict[str, list[Any]] = {
+    output: dict[str, list[Any]] = {
         RECORD: records[order].tolist(),
-        ITEM: [found[at][2] for at in order],
-        REJECTED: [found[at][3] for at in order],
+        ITEM: [items[row] for row in order],
+        REJECTED: [reasons[row] for row in order],
     }
     for label, name in enumerate(prediction_columns(reader)):
-        rows[name] = [float(predicted[at][label]) if at in predicted else None for at in order]
+        output[name] = [float(predicted[row][label]) if row in predicted else None for row in order]
     for name in keep:
         texts = _column_as_strings(chunk, name) if examples is not None else []
-        rows[name] = [None if (row := found[at][1]) is None else texts[row] for at in order]
-    return records[order], rows
+        output[name] = [texts[chunk_rows[row]] if row < len(chunk_rows) else None for row in order]
+    return records[order], output
+
+
+def _predict_as_strings(
+    examples: ScoringExamples, reader: ExampleReader, scorer: Scorer
+) -> dict[int, list[str]]:
+    """Return the predictions of each usable example, by index, with the fewest digits that identify each float32."""
+    if not len(examples.usable):
+        return {}
+    scores: F32 = scorer.score(examples).reshape(-1, len(reader.answers))
+    if reader.value is not None:
+        scores = np.column_stack([scores, reader.value.expected(scores)])
+    return dict(zip(examples.usable.tolist(), scores.astype(str).tolist(), strict=True))
 
 
 def _column_as_strings(chunk: EventChunk, name: str) -> list[str | None]:

@@ -75,6 +75,7 @@ class ServedScorer:
         self._time_features = [
             feature.name for feature in features.fid_features if feature.reads == "time"
         ]
+
         served = client.get_model()
         if {field.name for field in served.features} != set(self._fields):
             raise WrongModelError(
@@ -97,6 +98,7 @@ class ServedScorer:
         return scores[np.argsort(np.concatenate(parts))]
 
     def _group_by_time_features(self, examples: ScoringExamples) -> list[I64]:
+        """Group the examples with equal time features, because a request has only one time."""
         everything = np.arange(len(examples.usable))
         if not self._time_features or not len(everything):
             return [everything]
@@ -114,6 +116,7 @@ class ServedScorer:
             name: [python_value(examples.columns.column(name)[row]) for row in rows.tolist()]
             for name in self._request_columns
         }
+
         at_us = int(examples.event_ts_us[rows[0]])
         try:
             self.last = self._client.predict_packed(
