@@ -146,7 +146,9 @@ class PlattScaling:
         # RunningMean moves a value by this share of the way to the pushed target.
         shares = evidence / (state[active, _EVIDENCE] + evidence + _PRIOR)
 
-        def set_targets(column: int, gradients: F64, least: float, most: float) -> None:
+        def set_targets(
+            column: int, gradients: F64, least: float | np.float32, most: float | np.float32
+        ) -> None:
             current = state[active, column]
             moves = np.clip(shares * gradients / evidence, -_LARGEST_MOVE, _LARGEST_MOVE)
             wanted = np.clip(current + moves, least, most)
