@@ -20,7 +20,8 @@ T = TypeVar("T")
 # LMDB maps its file into memory. The map grows with the data, since address space may be limited.
 _FIRST_MAP_BYTES = 64 << 20
 # A scan prefetches the block around one in so many keys. A page holds at least two keys.
-_BLOCK_BYTES, _PREFETCH_EVERY = 128 << 10, 8
+_BLOCK_BYTES = 128 << 10
+_PREFETCH_EVERY = 8
 
 
 class Database:
@@ -38,6 +39,7 @@ class Database:
         # A transaction of a temporary file reads from hundreds of places.
         self._remap_every = 1 if is_temporary else 128
         size = _FIRST_MAP_BYTES // (64 if is_temporary else 1)
+
         with self._translate_errors(is_writing=is_temporary):
             if is_temporary:
                 file.unlink(missing_ok=True)
@@ -106,14 +108,18 @@ class Database:
 def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     """Return the keys from `first` to `last`, inclusive. In a temporary file, prefetch their pages."""
     cursor = transaction.cursor()
+    if not cursor.set_range(first):
+        return []
+
     block = 0
     keys: list[bytes] = []
-    for key in cursor.iternext(keys=True, values=False) if cursor.set_range(first) else ():
-        if (copied := bytes(key)) > last:
+    for key in cursor.iternext(keys=True, values=False):
+        copied = bytes(key)
+        if copied > last:
             break
         if len(keys) % _PREFETCH_EVERY == 0 and isinstance(key, memoryview):
             before = block
-            block = pa.py_buffer(key).address & -_BLOCK_BYTES
+            block = pa.py_buffer(key).address // _BLOCK_BYTES * _BLOCK_BYTES
             if block != before:
                 prefetch_pages(block, _BLOCK_BYTES)
         keys.append(copied)

@@ -25,10 +25,13 @@ if TYPE_CHECKING:
 # The int64 columns that a replay adds to each record. KNOWN is the label's arrival time, or NOT_YET in the
 # copy that is only shown. SHOWN_AT is the event time, and OFFSET is the record's offset in its source.
 # All labels of the records before the offset OLDEST came earlier in the stream.
-KNOWN, SHOWN_AT, OFFSET, OLDEST = COLUMNS = tuple(
-    INTERNAL + name for name in ("known_us", "shown_us", "offset", "oldest")
-)
-NOT_YET, NONE_LEFT = -1, int(np.iinfo(np.int64).max)
+KNOWN = INTERNAL + "known_us"
+SHOWN_AT = INTERNAL + "shown_us"
+OFFSET = INTERNAL + "offset"
+OLDEST = INTERNAL + "oldest"
+COLUMNS = (KNOWN, SHOWN_AT, OFFSET, OLDEST)
+NOT_YET = -1
+NONE_LEFT = int(np.iinfo(np.int64).max)
 
 
 def with_delay_columns(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
@@ -88,10 +91,15 @@ class WaitingRecords:
                 with_delay_columns(records, known_us, shown_us, offsets)
             )
             order = np.argsort(known_us, kind="stable")
-            head = int(known_us[order[0]]), int(offsets[0]), segment
-            heapq.heappush(
-                self._runs, _SortedRun(*head, known_us[order], ties[order], begin + order)
+            run = _SortedRun(
+                next_us=int(known_us[order[0]]),
+                first_offset=int(offsets[0]),
+                segment=segment,
+                known_us=known_us[order],
+                ties=ties[order],
+                places=begin + order,
             )
+            heapq.heappush(self._runs, run)
 
     def take_due(self, until_us: int, memory_bytes: int) -> Iterator[pa.RecordBatch]:
         """Yield the records whose labels arrive by `until_us`, in that order and with all COLUMNS.
@@ -99,20 +107,24 @@ class WaitingRecords:
         The records that still wait are moved to disk if they take more than `memory_bytes`.
         """
         oldest = min((run.first_offset for run in self._runs), default=0)
-        if due := sorted(self._take_due(until_us), key=lambda run: run.first_offset):
-            order = np.lexsort(
-                (np.concatenate([r.ties for r in due]), np.concatenate([r.known_us for r in due]))
-            )
-            segments = np.repeat([r.segment for r in due], [len(r.places) for r in due])[order]
+        due = sorted(self._take_due(until_us), key=lambda run: run.first_offset)
+        if due:
+            ties = np.concatenate([run.ties for run in due])
+            known_us = np.concatenate([run.known_us for run in due])
+            order = np.lexsort((ties, known_us))
+            segments = np.repeat([run.segment for run in due], [len(run.places) for run in due])[
+                order
+            ]
             places = np.concatenate([run.places for run in due])[order]
-            for at in range(0, len(order), DEFAULT_CHUNK_ROWS):
-                own = slice(at, at + DEFAULT_CHUNK_ROWS)
-                rows = self._segments.take(segments[own], places[own])
-                self._segments.release(segments[own])
-                before = np.full(rows.num_rows, oldest)
-                if until_us == NONE_LEFT and own.stop >= len(order):
-                    before[-1] = NONE_LEFT
-                yield rows.append_column(OLDEST, arrow_array(before))
+
+            for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):
+                part = slice(begin, begin + DEFAULT_CHUNK_ROWS)
+                rows = self._segments.take(segments[part], places[part])
+                self._segments.release(segments[part])
+                oldest_offsets = np.full(rows.num_rows, oldest)
+                if until_us == NONE_LEFT and part.stop >= len(order):
+                    oldest_offsets[-1] = NONE_LEFT
+                yield rows.append_column(OLDEST, arrow_array(oldest_offsets))
                 self._spill_to_disk(memory_bytes)
         self._spill_to_disk(memory_bytes)
 

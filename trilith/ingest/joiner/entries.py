@@ -34,15 +34,19 @@ if TYPE_CHECKING:
 
 # The `shown_us` of a key whose impression has not arrived.
 NOT_SHOWN = int(np.iinfo(np.int64).min)
-WAITING, WRITTEN, ENDED = 0, 1, 2
-# The phase of a parked row that holds an action of the entry with its key.
+WAITING = 0
+WRITTEN = 1
+ENDED = 2
+# The phase of a parked row that holds an action of the entry with its key. Such a row has the action's label in
+# `places`, its event time in `shown_us`, and the bits of its value in `serial`.
 _ACTION = 3
 _FIELDS = ROW.names or ()
 _FEWEST = 1 << 14
 # The memory per entry, with its share of the index and of the temporary arrays for renumbering.
 _ENTRY_BYTES = 100
 # The range of the limit on entries in memory, whose numbers are int32.
-_LOWEST_LIMIT, _HIGHEST_LIMIT = 1 << 18, 1 << 30
+_LOWEST_LIMIT = 1 << 18
+_HIGHEST_LIMIT = 1 << 30
 _PARKED_AT_ONCE = 1 << 17
 # A request with more entries stays in memory, because each lookup would read all of them.
 _LARGEST_REQUEST = 1 << 14
@@ -78,6 +82,7 @@ class JoinEntries:
         # The number of entries at which space is reclaimed. Only recalling due entries can exceed it.
         self._size = _FEWEST
         self.used = self._created = 0
+
         self.serial: I64 = np.empty(_FEWEST, np.int64)
         self.low: U64 = np.empty(_FEWEST, np.uint64)
         self.high: U64 = np.empty(_FEWEST, np.uint64)
@@ -88,6 +93,9 @@ class JoinEntries:
         self.reported: U32 = np.empty(_FEWEST, np.uint32)
         self.tallied: U32 = np.empty(_FEWEST, np.uint32)
         self.phase: U8 = np.empty(_FEWEST, np.uint8)
+
+        # The head of each entry's list of actions, the hash index of the keys, and for each block of entries a
+        # lower bound on their due times.
         self._heads: I32 = np.empty(_FEWEST, np.int32)
         self._slots: I32 = np.full(2 * _FEWEST, -1, np.int32)
         self._bounds_us: I64 = np.full(_block_count(_FEWEST), NEVER, np.int64)
@@ -109,14 +117,16 @@ class JoinEntries:
     def find_or_create(self, keys: U64) -> I32:
         """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
-        for rows in self._parked.take(keys) if self._parked else ():
-            self._load_spilled_rows(rows)
+        if self._parked is not None:
+            for rows in self._parked.take(keys):
+                self._load_spilled_rows(rows)
         return self._find_in_memory(keys)
 
     def _find_in_memory(self, keys: U64) -> I32:
-        found = np.empty(len(keys), np.int32)
+        entries = np.empty(len(keys), np.int32)
         begin = self.used
-        self.used = int(ensure_entries(self._slots, self.low, self.high, begin, keys, found))
+        self.used = int(ensure_entries(self._slots, self.low, self.high, begin, keys, entries))
+
         new = slice(begin, self.used)
         self.shown_us[new] = NOT_SHOWN
         self.due_us[new] = NEVER
@@ -125,7 +135,7 @@ class JoinEntries:
         self._heads[new] = -1
         self.serial[new] = self._created + np.arange(self.used - begin)
         self._created += self.used - begin
-        return found
+        return entries
 
     def sort_by_arrival(self, entries: I32) -> I32:
         """Return the distinct entries in the order of their arrival."""
@@ -134,11 +144,11 @@ class JoinEntries:
     def new_impression_indices(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
-        own = entries[new]
-        places = self.places
+        new_entries = entries[new]
+        places = self.places  # free for use as scratch space, as these entries have no impression
         # With repeated indices, NumPy keeps the last value assigned.
-        places[own[::-1]] = new[::-1]
-        first: I64 = new[places[own] == new]
+        places[new_entries[::-1]] = new[::-1]
+        first: I64 = new[places[new_entries] == new]
         return first
 
     def restore(self, rows: np.ndarray) -> I32:
@@ -167,18 +177,21 @@ class JoinEntries:
 
     def due_cutoff_us(self, until_us: int, most: int) -> int:
         """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
-        while self._load_due_from_disk(until_us := self._in_memory_horizon_us(until_us, most)):
-            pass
-        return until_us
+        while True:
+            until_us = self._in_memory_horizon_us(until_us, most)
+            if not self._load_due_from_disk(until_us):
+                return until_us
 
     def _in_memory_horizon_us(self, until_us: int, most: int) -> int:
+        """Like due_cutoff_us(), but count only the entries in memory."""
         # The earliest few blocks give a bound that rules out most other blocks.
         for count in (2 + (most >> BLOCK_BITS), None):
             blocks = np.flatnonzero(self._bounds_us <= until_us)
             starts = blocks[np.argsort(self._bounds_us[blocks])[:count], None] << BLOCK_BITS
             if len(starts) << BLOCK_BITS > most:
                 entries = starts + np.arange(1 << BLOCK_BITS)
-                if len(due_us := self.due_us[entries[entries < self.used]]) > most:
+                due_us = self.due_us[entries[entries < self.used]]
+                if len(due_us) > most:
                     until_us = min(until_us, int(np.partition(due_us, most)[most]))
         return until_us
 
@@ -186,9 +199,9 @@ class JoinEntries:
         """Return the entries that are due by `until_us`, in the order of arrival, and clear their due times."""
         while self._load_due_from_disk(until_us):
             pass
-        found = np.empty(self.used, np.int32)
-        n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, found))
-        return self.sort_by_arrival(found[:n])
+        entries = np.empty(self.used, np.int32)
+        n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, entries))
+        return self.sort_by_arrival(entries[:n])
 
     def take_due_in_batches(self, until_us: int) -> Iterator[I32]:
         """Yield the result of take_due() in parts of bounded size. Each part may renumber the entries."""
@@ -241,33 +254,37 @@ class JoinEntries:
     def _load_spilled_rows(self, rows: np.ndarray) -> None:
         """Add parked entries and their actions to memory, without renumbering the other entries."""
         is_action = rows["phase"] == _ACTION
-        own = rows.compress(~is_action)
-        acted = rows.compress(is_action)
-        if self.used + len(own) > len(self.low):
-            self._rebuild(np.arange(self.used, dtype=np.int32), self.used + len(own))
-        found = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
+        entry_rows = rows.compress(~is_action)
+        action_rows = rows.compress(is_action)
+        if self.used + len(entry_rows) > len(self.low):
+            self._rebuild(np.arange(self.used, dtype=np.int32), self.used + len(entry_rows))
+
+        entries = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
         # Each entry precedes its actions, so the new entries are in the order of their rows.
         for name in _FIELDS:
-            getattr(self, name)[self.used - len(own) : self.used] = own[name]
-        self.set_due(found[~is_action], own["due_us"].copy())
-        values = acted["serial"].view(np.float64)
-        self.add_actions(found[is_action], acted["places"], values, acted["shown_us"])
+            getattr(self, name)[self.used - len(entry_rows) : self.used] = entry_rows[name]
+        self.set_due(entries[~is_action], entry_rows["due_us"].copy())
+        values = action_rows["serial"].view(np.float64)
+        self.add_actions(entries[is_action], action_rows["places"], values, action_rows["shown_us"])
 
     def _spill_to_disk(self, parked: ParkedRows, entries: I32) -> None:
         """Move entries and their actions to disk. Their places in memory count as finished."""
         requests = self.high[entries].astype(np.uint16)
         is_small = np.bincount(requests)[requests] <= _LARGEST_REQUEST
         entries = entries[is_small & (self.due_us[entries] >= parked.taken_us)]
+
         actions = self._actions
-        own = np.flatnonzero(np.isin(actions.owners[: actions.used], entries))
-        owners = np.concatenate([entries, actions.owners[own]], dtype=np.int64)
+        their_actions = np.flatnonzero(np.isin(actions.owners[: actions.used], entries))
+        owners = np.concatenate([entries, actions.owners[their_actions]], dtype=np.int64)
         rows = np.empty(len(owners), ROW)
         for name in _FIELDS:
             rows[name] = getattr(self, name)[owners]
-        acted = rows[len(entries) :]
-        acted["phase"], acted["places"] = _ACTION, actions.labels[own]
-        acted["shown_us"] = actions.times_us[own]
-        acted["serial"] = actions.values[own].view(np.int64)
+
+        action_rows = rows[len(entries) :]
+        action_rows["phase"] = _ACTION
+        action_rows["places"] = actions.labels[their_actions]
+        action_rows["shown_us"] = actions.times_us[their_actions]
+        action_rows["serial"] = actions.values[their_actions].view(np.int64)
         parked.add(rows)
         self.phase[entries] = ENDED
 
@@ -277,10 +294,11 @@ class JoinEntries:
         if self._parked and 3 * (len(live) + wanted) > 2 * self._limit:
             # The newest entries stay, because most actions follow their impression closely.
             older = live[: -self._limit // 4]
-            for at in range(0, len(older), _PARKED_AT_ONCE):
-                self._spill_to_disk(self._parked, older[at : at + _PARKED_AT_ONCE])
+            for begin in range(0, len(older), _PARKED_AT_ONCE):
+                self._spill_to_disk(self._parked, older[begin : begin + _PARKED_AT_ONCE])
             live = live[self.phase[live] != ENDED]
             self._size = self._limit
+
         # Leave a third of the space free, which amortizes the renumbering.
         while 3 * (len(live) + wanted) > 2 * self._size:
             larger = self._size + self._size // 2
@@ -297,17 +315,20 @@ class JoinEntries:
             setattr(self, name, _compact_array(getattr(self, name), live, size))
         self._heads = np.full(size, -1, np.int32)
         self.used = len(live)
+
         n_slots = len(self._slots)
         while n_slots < 3 * wanted // 2:
             n_slots *= 2
         self._slots = np.full(n_slots, -1, np.int32)
         keys = np.stack([self.low[: self.used], self.high[: self.used]], axis=1)
         ensure_entries(self._slots, self.low, self.high, 0, keys, np.empty(self.used, np.int32))
+
         self._bounds_us = np.full(_block_count(size), NEVER, np.int64)
         if self.used:
             starts = np.arange(0, self.used, 1 << BLOCK_BITS)
             least = np.minimum.reduceat(self.due_us[: self.used], starts)
             self._bounds_us[: len(least)] = least
+
         self._actions.renumber(number)
         link_actions(self._heads, self._actions.following, self._actions.owners, 0, self.actions)
 

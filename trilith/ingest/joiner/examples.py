@@ -41,18 +41,23 @@ def build_examples(
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
-        found = chosen.is_found[:, number]
+        occurred = chosen.is_found[:, number]
         is_reported = reported[:, number]
         if label.keep == "occurred":
-            columns[label.name] = _nullify_unreported(found.astype(np.int8), is_reported)
+            columns[label.name] = _nullify_unreported(occurred.astype(np.int8), is_reported)
         elif label.defaults_to_zero:
-            values = np.where(found, chosen.values[:, number], 0)
+            values = np.where(occurred, chosen.values[:, number], 0)
             columns[label.name] = _nullify_unreported(values, is_reported)
         else:
-            columns[label.name] = _nullify_unreported(chosen.values[:, number], is_reported & found)
+            columns[label.name] = _nullify_unreported(
+                chosen.values[:, number], is_reported & occurred
+            )
         if label.delay:
             delays_us = chosen.delays_us[:, number]
-            columns[f"{label.name}_delay_us"] = _nullify_unreported(delays_us, is_reported & found)
+            columns[f"{label.name}_delay_us"] = _nullify_unreported(
+                delays_us, is_reported & occurred
+            )
+
     if spec.emits_corrections:
         columns[CORRECTS] = arrow_array(np.full(rows.num_rows, corrects))
         if SCORE in columns:
@@ -70,6 +75,7 @@ def build_count_only_records(
     reported = undeferred_mask(spec, impressions.num_rows)
     reported &= chosen.is_found | [not label.defaults_to_zero for label in spec.labels]
     rows = build_examples(impressions.select(names), spec, chosen, reported, corrects=False)
+
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns[TIME] = arrow_array(at_us)
     columns[COUNTER] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
@@ -100,28 +106,31 @@ class DueExamples(NamedTuple):
     at_us: I64
 
 
-def merge_by_due_time(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
+def merge_by_due_time(parts: Sequence[DueExamples]) -> pa.RecordBatch | None:
     """Merge non-empty batches of examples, sorted by the time each is due. Return None if there are none."""
-    if not found:
+    if not parts:
         return None
-    # Examples are usually due before all count-only records. Sorting them apart spares their wide columns a copy.
-    firsts = [int(part.at_us.min()) for part in found]
+
+    # Examples are usually due before all count-only records, and sorting them apart spares their wide columns a
+    # copy. So group the batches whose times overlap, and sort each group by itself.
+    firsts_us = [int(part.at_us.min()) for part in parts]
     groups: list[list[int]] = []
     last_us = 0
-    for at in sorted(range(len(found)), key=firsts.__getitem__):
-        if not groups or firsts[at] > last_us:
+    for index in sorted(range(len(parts)), key=firsts_us.__getitem__):
+        if not groups or firsts_us[index] > last_us:
             groups.append([])
-            last_us = firsts[at]
-        groups[-1].append(at)
-        last_us = max(last_us, int(found[at].at_us.max()))
+            last_us = firsts_us[index]
+        groups[-1].append(index)
+        last_us = max(last_us, int(parts[index].at_us.max()))
+
     return concat_batches(
-        [_concat_and_sort([found[at] for at in sorted(group)]) for group in groups]
+        [_concat_and_sort([parts[index] for index in sorted(group)]) for group in groups]
     )
 
 
-def _concat_and_sort(found: Sequence[DueExamples]) -> pa.RecordBatch:
-    rows = concat_batches([part.rows for part in found])
-    at_us = np.concatenate([part.at_us for part in found])
+def _concat_and_sort(parts: Sequence[DueExamples]) -> pa.RecordBatch:
+    rows = concat_batches([part.rows for part in parts])
+    at_us = np.concatenate([part.at_us for part in parts])
     if (at_us[1:] >= at_us[:-1]).all():
         return rows
     return rows.take(arrow_array(np.argsort(at_us, kind="stable")))
@@ -129,8 +138,12 @@ def _concat_and_sort(found: Sequence[DueExamples]) -> pa.RecordBatch:
 
 def _example_weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
     """Return the example weights (see JoinSpec), including any weight that the impressions have."""
-    own = columns.get(WEIGHT)
-    weights = np.ones(len(columns[SCORE])) if own is None else parse_numbers(own).values
+    impression_weights = columns.get(WEIGHT)
+    weights = (
+        np.ones(len(columns[SCORE]))
+        if impression_weights is None
+        else parse_numbers(impression_weights).values
+    )
     if corrects:
         scores = np.clip(
             np.nan_to_num(parse_numbers(columns[SCORE]).values), 0.0, 1 - 1 / MOST_WEIGHT

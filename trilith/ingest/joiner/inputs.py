@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
 # After an empty poll, wait up to _WAIT_S for records. After _IDLE_POLLS empty polls in a row, wait up to _IDLE_WAIT_S.
-_WAIT_S, _IDLE_WAIT_S, _IDLE_POLLS = 0.05, 0.25, 100
+_WAIT_S = 0.05
+_IDLE_WAIT_S = 0.25
+_IDLE_POLLS = 100
 # How often to check a source for new partitions.
 _POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
@@ -112,6 +114,7 @@ class _Partition:
             self.pauses.append(
                 _Pause(length_us, max(self.newest_us, response.taken_us) + length_us)
             )
+
         if response.chunk.is_idle_marker:
             self.vouched_us = response.taken_us
             if self.quiet_from_s is None:
@@ -119,10 +122,10 @@ class _Partition:
         else:
             self.next = response.chunk
             self.quiet_from_s = None
+
         for pause in self.pauses:
-            if pause.until_s is None and (
-                response.chunk.is_idle_marker or self.newest_us >= pause.past_us
-            ):
+            has_read_backlog = response.chunk.is_idle_marker or self.newest_us >= pause.past_us
+            if pause.until_s is None and has_read_backlog:
                 pause.until_s = self.listened_s + _AGAIN_S
         self.pauses = [
             pause
@@ -172,15 +175,18 @@ class JoinInputs:
         self._max_ahead_us = max_ahead_us
         self._away_us = away_us
         self._rest_s = rest_s
+
         self._closed = threading.Event()
         # Each partition's reading thread sets this event when it has queued a poll result.
         self._has_responded = threading.Event()
         # The partitions whose last poll was empty, as (stream, partition).
         self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}
+
         for stream, source in sources.items():
             source.match_partitions(self._positions[stream])
         self.newest_us = newest_us
+        # Whether enough records have been read to judge new event times by `newest_us`.
         self._is_established = newest_us > BEFORE_ALL
         self._polled_at_s = clock.monotonic_s()
         self._discover_partitions()
@@ -219,18 +225,18 @@ class JoinInputs:
 
     def take(self, timeout_s: float) -> StreamChunk | None:
         """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
-        found = self._wait_for_chunk(self._clock.monotonic_s() + timeout_s)
+        chunk = self._wait_for_chunk(self._clock.monotonic_s() + timeout_s)
         # Look for new partitions after the wait, so that the watermark accounts for any that were created meanwhile.
         is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
         if is_due or any(source.has_new_partitions() for source in self._sources.values()):
             self._discover_partitions()
-        return found
+        return chunk
 
     def _wait_for_chunk(self, deadline_s: float) -> StreamChunk | None:
         self._has_responded.clear()
-        found = self._next_ready_chunk()
-        if found is not None or self.all_ended:
-            return found
+        chunk = self._next_ready_chunk()
+        if chunk is not None or self.all_ended:
+            return chunk
         self._has_responded.wait(deadline_s - self._clock.monotonic_s())
         return self._next_ready_chunk()
 
@@ -240,6 +246,7 @@ class JoinInputs:
             for _ in range(_DEPTH):  # records may be queued behind the results of empty polls
                 if not self._process_next_poll(partition, 0.0):
                     break
+
         by_age = sorted(
             (partition for partition in self._partitions.values() if not partition.has_ended),
             key=lambda partition: partition.newest_us,
@@ -256,11 +263,11 @@ class JoinInputs:
 
     def watermark_us(self) -> int:
         """Return the event time before which no more records are expected."""
-        going = [partition for partition in self._partitions.values() if not partition.has_ended]
-        if not going:
+        active = [partition for partition in self._partitions.values() if not partition.has_ended]
+        if not active:
             return AFTER_ALL
-        reached_us = min(partition.watermark_us(self._idle_s) for partition in going)
-        quiet_s = min(partition.idle_time_s for partition in going)
+        reached_us = min(partition.watermark_us(self._idle_s) for partition in active)
+        quiet_s = min(partition.idle_time_s for partition in active)
         passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
@@ -282,13 +289,13 @@ class JoinInputs:
         if partition.next is not None or partition.has_ended:
             return False
         try:
-            found = partition.chunks.next_with_timeout(timeout_s)
+            poll = partition.chunks.next_with_timeout(timeout_s)
         except StopIteration:
             partition.has_ended = True
             return False
-        if found is IDLE:
+        if poll is IDLE:
             return False
-        partition.record_response(found)
+        partition.record_response(poll)
         return True
 
     def _consume_chunk(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
@@ -298,12 +305,14 @@ class JoinInputs:
             latest_us = chunk.written_us + self._max_ahead_us
             chunk = replace(chunk, columns=null_future_times(chunk.columns, latest_us))
         self._positions[partition.stream][partition.name] = chunk.span.end
+
         times_us, usable = event_times(chunk.columns, self.max_time_us)
         reached_us = self.newest_us if self._is_established else None
         newest_us = partition.recent.add_times(times_us[usable], reached_us, self._clock.now_us())
         self._is_established |= partition.recent.records >= LEAST_NEIGHBOURS
         partition.newest_us = max(partition.newest_us, newest_us)
         self.newest_us = max(self.newest_us, partition.newest_us)
+
         owned = self._sources[partition.stream].filter_owned_records(chunk)
         return StreamChunk(partition.stream, owned)
 
@@ -314,11 +323,14 @@ class JoinInputs:
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
                 return  # during an outage, this generator never yields, so its caller cannot stop it
-            mark = self._caught_up.add if chunk.is_idle_marker else self._caught_up.discard
-            mark((stream, partition))
+            if chunk.is_idle_marker:
+                self._caught_up.add((stream, partition))
+            else:
+                self._caught_up.discard((stream, partition))
             if not chunk.is_silent:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
                 self._has_responded.set()
+
             if chunk.is_idle_marker:
                 if self._rest_s and not quiet_polls:
                     self._closed.wait(self._rest_s)

@@ -65,7 +65,9 @@ if TYPE_CHECKING:
 MOST_EXAMPLES = 1 << 14
 # A step's examples are also limited in bytes, because they are built in memory and saved in one commit. After a
 # restart, each example is assumed to have _ASSUMED_ROW_BYTES until the joiner has read some impressions.
-_MOST_EXAMPLE_BYTES, _ASSUMED_ROW_BYTES = 32 << 20, 32 << 10
+_MOST_EXAMPLE_BYTES = 32 << 20
+_ASSUMED_ROW_BYTES = 32 << 10
+_NO_ENTRIES: I32 = np.empty(0, np.int32)
 _VOID = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
     "value, or set join.labels.{0.name}.value to ignored"
@@ -122,6 +124,7 @@ class Joiner:
         self.segments = Segments() if segments is None else segments
         self._part = part
         self._parts = parts
+
         self._entries = new_table()
         self._candidates = new_table()
         self._written_keys = WrittenKeys(spec.remember_us, spill)
@@ -134,6 +137,7 @@ class Joiner:
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
         self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
+
         # For each label, whether a correction can include an action that arrived too late for the original example.
         # _apply_actions() gives such an action a later time, so the label must not depend on the exact time.
         self._is_timeless = np.array(
@@ -145,6 +149,7 @@ class Joiner:
             ]
         )
         self._is_deferred = np.array([label.is_deferred for label in spec.labels])
+
         self._latest_us = AFTER_ALL - 1
         self._saved_impressions: SavedImpressions | None = None
         # The label windows of impressions up to this event time closed before a restart. They stay closed even if
@@ -170,30 +175,56 @@ class Joiner:
         """
         self._latest_us = latest_us
         self._stored_impressions = []
-        arrived = (
-            [] if impressions is None else self._read_impressions(without_view_types(impressions))
-        )
+
+        # Parse the input. A client's report turns held candidates into impressions.
+        arrived = []
+        if impressions is not None:
+            arrived = self._read_impressions(without_view_types(impressions))
         reports = None if actions is None else self._read_shown_reports(actions)
         if reports is not None:
             arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
-        found = None if actions is None else self._usable_actions(actions)
-        keys = [own for _, own, _ in arrived] + ([] if found is None else [found.keys])
-        # Subtract 1 us: a label window that ends exactly at the watermark may still receive actions.
-        watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
-        watermark_us = self._reload_impressions(keys, watermark_us)
+        label_actions = None if actions is None else self._usable_actions(actions)
+
+        # Prepare the table for all keys of this step.
+        keys = [batch_keys for _, batch_keys, _ in arrived]
+        if label_actions is not None:
+            keys.append(label_actions.keys)
+        if watermark_us < AFTER_ALL:
+            watermark_us -= 1  # a window that ends exactly at the watermark may still get actions
+        watermark_us = self._reload_impressions(keys, max(self.watermark_us, watermark_us))
         self._entries.reserve(sum(map(len, keys)))
-        shown = [new for batch in arrived if (new := self._add_impressions(*batch)) is not None]
-        acted, touched = (None, _NONE) if found is None else self._apply_actions(found)
+
+        # Join the impressions and the actions.
+        added = [self._add_impressions(*batch) for batch in arrived]
+        shown = [batch for batch in added if batch is not None]
+        acted, touched = self._apply_actions(label_actions)
         if actions is not None and self._accepts_unused:
             acted = self._apply_not_shown_reports(actions, acted)
         if reports is not None:
             acted = reports if acted is None else acted.concat(reports)
-        counters = (
-            [] if self.spec.tallied is None else self._labeler.count_only_records(shown, touched)
+
+        examples = self._advance_watermark(watermark_us, shown, touched)
+        self._expire_old_state()
+        return JoinStepResult(
+            merge_by_due_time(examples),
+            self._stored_impressions,
+            acted,
+            self.segments.take_released_segments(),
         )
-        most = min(
-            MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // (self.segments.row_bytes or _ASSUMED_ROW_BYTES)
-        )
+
+    def _advance_watermark(
+        self, watermark_us: int, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
+    ) -> list[DueExamples]:
+        """Advance toward `watermark_us` as far as one step's size allows, and return the records to write.
+
+        shown: The step's new impressions and their entries. touched: The entries that received actions.
+        """
+        counters = []
+        if self.spec.tallied is not None:
+            counters = self._labeler.count_only_records(shown, touched)
+
+        row_bytes = self.segments.row_bytes or _ASSUMED_ROW_BYTES
+        most = min(MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // row_bytes)
         self.watermark_us = max(self.watermark_us, self._entries.due_cutoff_us(watermark_us, most))
         examples, written = self._collect_due_examples()
         examples = counters + examples
@@ -201,16 +232,14 @@ class Joiner:
             examples += self._build_corrections(
                 self._entries.sort_by_arrival(np.concatenate([touched, *written]))
             )
+        return examples
+
+    def _expire_old_state(self) -> None:
+
         if self.counts.candidates or self.counts.reports:
             self.counts.reports_unmatched += self._expire_held_candidates()
         self._written_keys.drop_before(self.dedup_horizon_us)
         self._unused_keys.drop_before(self.dedup_horizon_us)
-        return JoinStepResult(
-            merge_by_due_time(examples),
-            self._stored_impressions,
-            acted,
-            self.segments.take_released_segments(),
-        )
 
     @property
     def is_reloading(self) -> bool:
@@ -233,6 +262,7 @@ class Joiner:
         reports = acted.filter(acted.labels == REPORTED)
         if len(reports.keys):
             self._held_rows.restore_reports(reports)
+
         acted = acted.filter(acted.labels < REPORTED)
         entries = self._entries.find_or_create(acted.keys)
         is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
@@ -260,7 +290,8 @@ class Joiner:
 
         Return the watermark, lowered so that it stays before the due time of any impression that is not loaded yet.
         """
-        if (saved := self._saved_impressions) is None:
+        saved = self._saved_impressions
+        if saved is None:
             return watermark_us
         if keys:
             self._labeler.restore(self._entries.restore(saved.take(np.concatenate(keys)[:, 1])))
@@ -273,9 +304,8 @@ class Joiner:
     def _expire_held_candidates(self) -> int:
         """Drop the candidates that no client reported as shown in time. Return how many reports matched no candidate."""
         unreported, unmatched = self._held_rows.expire(self.watermark_us)
-        self.counts.reports_missing += int(
-            (~self._unused_keys.contains_at_any_time(unreported)).sum()
-        )
+        is_unused = self._unused_keys.contains_at_any_time(unreported)
+        self.counts.reports_missing += int(np.count_nonzero(~is_unused))
         return unmatched
 
     def evict_columns(self, memory_bytes: int) -> None:
@@ -303,18 +333,20 @@ class Joiner:
 
         Candidates are held back until the client reports which of them it showed.
         """
-        keys, good = compute_join_keys(records)
+        keys, has_key = compute_join_keys(records)
         if self._parts > 1:
-            own = joiner_key_mask(keys, self._part, self._parts)
-            records = filter_rows(records, own)
-            keys = keys[own]
-            good = good[own]
-        shown_us, timed = event_times(records, self._latest_us)
-        usable = good & timed
+            is_owned = joiner_key_mask(keys, self._part, self._parts)
+            records = filter_rows(records, is_owned)
+            keys = keys[is_owned]
+            has_key = has_key[is_owned]
+
+        shown_us, has_time = event_times(records, self._latest_us)
+        usable = has_key & has_time
         unusable = int(np.count_nonzero(~usable))
         reported = []
         self.counts.impressions += unusable
         self.counts.unusable_impressions += unusable
+
         if PLANNED in records.schema.names:
             # Do not hold candidates that are too late. They are counted like other late impressions.
             rows = np.flatnonzero(
@@ -327,9 +359,11 @@ class Joiner:
             unseen = self._held_rows.non_duplicate_indices(
                 keys[rows], shown_us[rows], self._closed_windows_until_us
             )
-            if len(rows := np.sort(rows[unseen])):
+            rows = np.sort(rows[unseen])
+            if len(rows):
                 held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
                 reported = self._held_rows.impressions(self._held_rows.hold(held, places))
+
         if not usable.all():
             records = filter_rows(records, usable)
             keys = keys[usable]
@@ -337,14 +371,16 @@ class Joiner:
         return [(records, keys, shown_us), *reported]
 
     def _read_shown_reports(self, records: pa.RecordBatch) -> NewActions | None:
-        found = shown_reports(records, self._latest_us) if self._accepts_reports else None
-        if found is None:
+        parsed = shown_reports(records, self._latest_us) if self._accepts_reports else None
+        if parsed is None:
             return None
-        reports, usable = found
-        own = joiner_key_mask(reports.keys, self._part, self._parts)
-        self.counts.reports += int(np.count_nonzero(own & usable & request_key_mask(reports.keys)))
-        self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
-        return self._held_rows.assign_positions(reports.filter(own & usable))
+        reports, usable = parsed
+        is_owned = joiner_key_mask(reports.keys, self._part, self._parts)
+        self.counts.reports += int(
+            np.count_nonzero(is_owned & usable & request_key_mask(reports.keys))
+        )
+        self.counts.unusable_actions += int(np.count_nonzero(is_owned & ~usable))
+        return self._held_rows.assign_positions(reports.filter(is_owned & usable))
 
     def _add_impressions(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64
@@ -359,12 +395,14 @@ class Joiner:
             self.counts.too_late += int(np.count_nonzero(too_late))
             self.counts.duplicates += int(np.count_nonzero(known))
             usable[ended[too_late | known]] = False
+
         rows = np.flatnonzero(usable)
         entries = self._entries.find_or_create(keys[rows])
         first = self._entries.new_impression_indices(entries)
         self.counts.duplicates += len(rows) - len(first)
         if not len(first):
             return None
+
         shown, new, places = self._store_segment(
             records, keys, shown_us, rows[first], is_held=False
         )
@@ -388,7 +426,8 @@ class Joiner:
     def _schedule_impressions(self, entries: I32, shown: NewImpressions, places: I64) -> None:
         """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
-        table.shown_us[entries], table.phase[entries] = shown.shown_us, WAITING
+        table.shown_us[entries] = shown.shown_us
+        table.phase[entries] = WAITING
         table.segments[entries] = shown.segment
         table.places[entries] = places
         wait_us = self.spec.write_delay_us
@@ -396,48 +435,59 @@ class Joiner:
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
         self.waiting += len(entries)
 
-    def _apply_actions(self, found: NewActions) -> tuple[NewActions | None, I32]:
+    def _apply_actions(self, actions: NewActions | None) -> tuple[NewActions | None, I32]:
+        """Attach the actions that are not too late. Return them, if there are any, and their entries."""
+        if actions is None:
+            return None, _NO_ENTRIES
+
         table = self._entries
         spec = self.spec
-        entries = table.find_or_create(found.keys)
+        entries = table.find_or_create(actions.keys)
         phases = table.phase[entries]
         shown_us = table.shown_us[entries]
         is_shown = shown_us != NOT_SHOWN
+
+        # If an entry's earlier actions were counted as unmatched, a further one is counted at once.
         counted = entries[~is_shown & (phases != WAITING)]
         table.phase[counted] = WRITTEN
         self.counts.actions_alone += len(counted)
-        late = is_shown & (phases >= (ENDED if spec.emits_corrections else WRITTEN))
+
+        final_phase = ENDED if spec.emits_corrections else WRITTEN
+        late = is_shown & (phases >= final_phase)
         if self._is_deferred.any():
-            is_open = (phases == WRITTEN) & (table.reported[entries] >> found.labels & 1 == 0)
-            late &= ~(is_open & self._is_deferred[found.labels])
+            is_label_unwritten = (table.reported[entries] >> actions.labels) & 1 == 0
+            is_open = (phases == WRITTEN) & is_label_unwritten
+            late &= ~(is_open & self._is_deferred[actions.labels])
+
         if spec.emits_corrections and spec.first_us is not None:
             # An action may occur within the first window (`first_us`), but arrive after the example was written. Move
             # the action's time to just after that window, so that the correcting example includes the action.
-            missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
-            missed &= found.times_us >= shown_us - spec.remember_us
-            late |= missed & ~self._is_timeless[found.labels]
-            times_us = np.where(missed, shown_us + spec.first_us + 1, found.times_us)
-            found = found._replace(times_us=times_us)
+            missed = is_shown & (phases == WRITTEN) & (actions.times_us <= shown_us + spec.first_us)
+            missed &= actions.times_us >= shown_us - spec.remember_us
+            late |= missed & ~self._is_timeless[actions.labels]
+            times_us = np.where(missed, shown_us + spec.first_us + 1, actions.times_us)
+            actions = actions._replace(times_us=times_us)
         self.counts.actions_late += int(np.count_nonzero(late))
+
         if spec.late_us:
             # A late action sets no label, but updates statistics. Drop it only if `late_us` has passed too (ENDED).
             late &= phases == ENDED
         if late.any():
-            found = found.filter(~late)
+            actions = actions.filter(~late)
             entries = entries[~late]
-        self._attach_actions(entries, found)
-        return (found if len(entries) else None), entries
+        self._attach_actions(entries, actions)
+        return (actions if len(entries) else None), entries
 
-    def _attach_actions(self, entries: I32, found: NewActions) -> None:
+    def _attach_actions(self, entries: I32, actions: NewActions) -> None:
         """Attach user actions to their impressions, or keep them until the impression arrives."""
         table = self._entries
-        table.add_actions(entries, found.labels, found.values, found.times_us)
-        alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
-        if len(alone):
+        table.add_actions(entries, actions.labels, actions.values, actions.times_us)
+        orphans = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
+        if len(orphans):
             # An entry's earliest action must set its due time. Sort that action last, because the last write wins.
-            alone = alone[np.argsort(-found.times_us[alone], kind="stable")]
-            entries = entries[alone]
-            due_us = found.times_us[alone] + self.spec.remember_us
+            orphans = orphans[np.argsort(-actions.times_us[orphans], kind="stable")]
+            entries = entries[orphans]
+            due_us = actions.times_us[orphans] + self.spec.remember_us
             due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
@@ -449,8 +499,10 @@ class Joiner:
         counts, latest_us = table.count_actions(entries)
         due_us = latest_us + spec.close_delay_us + spec.remember_us
         phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
+
         if self.is_reloading:  # wait longer, because the impression may be saved but not loaded yet
-            due_us[is_new], phases[is_new] = self.watermark_us + spec.remember_us, WAITING
+            due_us[is_new] = self.watermark_us + spec.remember_us
+            phases[is_new] = WAITING
         else:
             self.counts.actions_alone += int(counts[is_new].sum())
         table.phase[entries] = phases
@@ -458,17 +510,17 @@ class Joiner:
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
-        found = self._filter_owned_actions(
+        actions = self._filter_owned_actions(
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
-        for number in np.unique(found.labels[found.values != 1]).tolist():
+        for number in np.unique(actions.labels[actions.values != 1]).tolist():
             label = self.spec.labels[number]
-            is_own = found.labels == number
+            is_of_label = actions.labels == number
             if label.keep == "occurred" and not label.ignores_value:
-                for is_above in np.unique(found.values[is_own & (found.values != 1)] > 0):
+                for is_above in np.unique(actions.values[is_of_label & (actions.values != 1)] > 0):
                     self.warnings.add((_AMOUNT if is_above else _VOID).format(label))
-                found = found.filter(~is_own | (found.values > 0))
-        return found
+                actions = actions.filter(~is_of_label | (actions.values > 0))
+        return actions
 
     def _apply_not_shown_reports(
         self, records: pa.RecordBatch, acted: NewActions | None
@@ -477,26 +529,27 @@ class Joiner:
 
         Return `acted` with these reports appended, so that both are saved together.
         """
-        found = not_shown_reports(records, self._latest_us)
-        if found is None:
+        parsed = not_shown_reports(records, self._latest_us)
+        if parsed is None:
             return acted
-        reports = self._filter_owned_actions(*found)
+        reports = self._filter_owned_actions(*parsed)
         self._record_not_shown(reports)
         if len(reports.keys) and self.spec.policy == "fake_negatives":
             self.warnings.add(_UNUSED_TOO_LATE)
         return reports if acted is None else acted.concat(reports)
 
     def _record_not_shown(self, reports: NewActions) -> None:
-        low, high = reports.keys.T
+        item_hashes, request_hashes = reports.keys.T
         self._unused_keys.add(
-            np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us
+            np.where(reports.labels == UNUSED_REQUEST, request_hashes, item_hashes),
+            reports.times_us,
         )
 
-    def _filter_owned_actions(self, found: NewActions, usable: Bool) -> NewActions:
-        own = joiner_key_mask(found.keys, self._part, self._parts)
-        self.counts.actions += int(np.count_nonzero(own))
-        self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
-        return found.filter(own & usable)
+    def _filter_owned_actions(self, actions: NewActions, usable: Bool) -> NewActions:
+        is_owned = joiner_key_mask(actions.keys, self._part, self._parts)
+        self.counts.actions += int(np.count_nonzero(is_owned))
+        self.counts.unusable_actions += int(np.count_nonzero(is_owned & ~usable))
+        return actions.filter(is_owned & usable)
 
     def _collect_due_examples(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
@@ -510,22 +563,26 @@ class Joiner:
             due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
-            first = due[~is_written]
-            second = due[is_written]
-            if len(used := self._discard_not_shown(first)):
+            unwritten = due[~is_written]
+            already_written = due[is_written]
+
+            used = self._discard_not_shown(unwritten)
+            if len(used):
                 self.counts.examples += len(used)
                 self.waiting -= len(used)
                 examples += self._labeler.initial_examples(used)
                 written.append(used)
+
             if self._is_deferred.any():
                 examples += self._write_deferred_labels(due)
                 continue
-            if stays := self.spec.emits_corrections or self.spec.late_us > 0:
-                table.phase[first] = WRITTEN
-                table.set_due(first, table.shown_us[first] + self.spec.keep_delay_us)
+            stays = self.spec.emits_corrections or self.spec.late_us > 0
+            if stays:
+                table.phase[unwritten] = WRITTEN
+                table.set_due(unwritten, table.shown_us[unwritten] + self.spec.keep_delay_us)
             if self.spec.emits_corrections:
-                examples += self._build_corrections(second)
-            self._finish_entries(second if stays else due)
+                examples += self._build_corrections(already_written)
+            self._finish_entries(already_written if stays else due)
         return examples, written
 
     def _write_deferred_labels(self, entries: I32) -> list[DueExamples]:
@@ -547,15 +604,12 @@ class Joiner:
         return entries[~is_unused]
 
     def _build_corrections(self, entries: I32) -> list[DueExamples]:
-        found = self._labeler.corrected_examples(entries)
-        self.counts.corrections += sum(len(due.at_us) for due in found)
-        return found
+        corrections = self._labeler.corrected_examples(entries)
+        self.counts.corrections += sum(len(due.at_us) for due in corrections)
+        return corrections
 
     def _finish_entries(self, entries: I32) -> None:
         table = self._entries
         table.phase[entries] = ENDED
         self._written_keys.add(table.low[entries], table.shown_us[entries])
         self.segments.release(table.segments[entries])
-
-
-_NONE: I32 = np.empty(0, np.int32)

@@ -20,7 +20,7 @@ from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from trilith.base.arrays import I32, Bool
+    from trilith.base.arrays import I32, U32, Bool
     from trilith.ingest.joiner.entries import JoinEntries
     from trilith.ingest.joiner.segments import Segments
     from trilith.ingest.joiner.spec import JoinSpec
@@ -51,18 +51,18 @@ class Labeler:
     def initial_examples(self, entries: I32) -> list[DueExamples]:
         """Return the first examples of impressions, and the count-only records of their labels with values."""
         if self._spec.write_delay_us is None:
-            shape = (len(entries), len(self._spec.labels))
-            chosen = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
+            chosen = self._no_actions(len(entries))
         else:
             chosen = self._choose_actions(entries, self._spec.write_delay_us)
+
         reported = undeferred_mask(self._spec, len(entries))
         at_us = self._entries.shown_us[entries] + (self._spec.write_delay_us or 0)
-        found = [DueExamples(self._build_batch(entries, chosen, reported, corrects=False), at_us)]
+        records = [DueExamples(self._build_batch(entries, chosen, reported, corrects=False), at_us)]
         if self._spec.tallied is not None:
-            found += self._outcome_counts(
+            records += self._outcome_counts(
                 entries, chosen, chosen.is_found & reported & ~self._is_known_at_once
             )
-        return found
+        return records
 
     def deferred_labels(self, entries: I32, watermark_us: int) -> list[DueExamples]:
         """Return a record for each deferred label of these written impressions that has become final."""
@@ -74,9 +74,12 @@ class Labeler:
             due = entries[is_open & (table.shown_us[entries] + delay_us <= watermark_us)]
             table.reported[due] |= self._label_bits[number]
             due = due[~self.not_shown_mask(due)]
+
+            # A label gets a record only if its own action occurred, or those of all its conditions.
             occurred = self._choose_actions(due, delay_us).is_found
             is_condition = [label.name in labels[number].given for label in labels]
             due = due[occurred[:, number] | occurred[:, is_condition].all(axis=1)]
+
             if len(due):
                 chosen = self._choose_actions(due, delay_us)
                 rows = self._build_batch(due, chosen, np.ones_like(chosen.is_found), corrects=False)
@@ -91,23 +94,27 @@ class Labeler:
         entries = entries[~self.not_shown_mask(entries)]
         if not len(entries):
             return []
+
         chosen = self._choose_actions(entries, self._spec.longest_window_us)
         if self._spec.write_delay_us is not None:
             before = self._choose_actions(entries, self._spec.write_delay_us)
-            new = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
+            is_changed = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
         else:
-            new = chosen.is_found & (table.reported[entries, None] & self._label_bits == 0)
-            table.reported[entries] |= (new * self._label_bits).sum(axis=1, dtype=np.uint32)
-        rows = np.flatnonzero(new.any(axis=1))
+            is_changed = chosen.is_found & ~self._unpack_labels(table.reported[entries])
+            table.reported[entries] |= self._pack_labels(is_changed)
+
+        rows = np.flatnonzero(is_changed.any(axis=1))
         if not len(rows):
             return []
         entries = entries[rows]
-        new = new[rows]
+        is_changed = is_changed[rows]
         chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
         at_once = self._spec.write_delay_us is None
-        waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self._spec.close_delay_us
-        found = self._build_batch(entries, chosen, new, corrects=True)
-        return [DueExamples(found, table.shown_us[entries] + waits_us)]
+        waits_us = (
+            (chosen.delays_us * is_changed).max(axis=1) if at_once else self._spec.close_delay_us
+        )
+        corrections = self._build_batch(entries, chosen, is_changed, corrects=True)
+        return [DueExamples(corrections, table.shown_us[entries] + waits_us)]
 
     def count_only_records(
         self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
@@ -115,6 +122,7 @@ class Labeler:
         """Return the count-only records of new impressions, and of the new actions of the `touched` entries."""
         if not shown and not len(touched):
             return []
+
         table = self._entries
         counters = []
         for records, entries in shown:
@@ -124,11 +132,11 @@ class Labeler:
             rows = records if is_used.all() else filter_rows(records, is_used)
             new = entries[is_used]
             touched = np.concatenate([new[table.has_actions(new)], touched])
-            shape = (len(new), len(self._spec.labels))
-            nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
+            nothing = self._no_actions(len(new))
             counters.append(
                 build_count_only_records(rows, self._spec, nothing, table.shown_us[new], shown=True)
             )
+
         entries = table.sort_by_arrival(touched)
         entries = entries[~self.not_shown_mask(entries)]
         return counters + self._outcome_counts(*self._uncounted_actions(entries))
@@ -140,16 +148,29 @@ class Labeler:
             self._uncounted_actions(entries)
         if self._spec.policy == "fake_negatives":
             entries = entries[table.phase[entries] == WRITTEN]
-            found = self._choose_actions(entries, self._spec.longest_window_us).is_found
-            table.reported[entries] = (found * self._label_bits).sum(axis=1, dtype=np.uint32)
+            occurred = self._choose_actions(entries, self._spec.longest_window_us).is_found
+            table.reported[entries] = self._pack_labels(occurred)
 
     def not_shown_mask(self, entries: I32) -> Bool:
         """Return a mask of the impressions that the client reported as not shown."""
         table = self._entries
-        unused = self._unused_keys
-        return unused.contains_at_any_time(table.low[entries]) | unused.contains_at_any_time(
-            table.high[entries]
-        )
+        is_item_unused = self._unused_keys.contains_at_any_time(table.low[entries])
+        is_request_unused = self._unused_keys.contains_at_any_time(table.high[entries])
+        return is_item_unused | is_request_unused
+
+    def _pack_labels(self, flags: Bool) -> U32:
+        """Convert bool[n, labels] to n bit masks."""
+        masks: U32 = (flags * self._label_bits).sum(axis=1, dtype=np.uint32)
+        return masks
+
+    def _unpack_labels(self, masks: U32) -> Bool:
+        """Convert n bit masks to bool[n, labels]."""
+        flags: Bool = masks[:, None] & self._label_bits != 0
+        return flags
+
+    def _no_actions(self, size: int) -> ChosenActions:
+        shape = (size, len(self._spec.labels))
+        return ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
 
     def _uncounted_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
         """Return the impressions that have actions, those actions, and a mask of those to count now."""
@@ -159,24 +180,27 @@ class Labeler:
         chosen = table.select_actions(
             entries, self._counted_windows_us, self._spec.remember_us, self._keep_modes
         )
+
         new = chosen.is_found & self._is_known_at_once
-        new &= table.tallied[entries, None] & self._label_bits == 0
-        table.tallied[entries] |= (new * self._label_bits).sum(axis=1, dtype=np.uint32)
+        new &= ~self._unpack_labels(table.tallied[entries])
+        table.tallied[entries] |= self._pack_labels(new)
         return entries, chosen, new
 
     def _outcome_counts(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
+        """Return a count-only record for each action that `new`, bool[entries, labels], marks."""
         table = self._entries
-        (at, labels) = np.nonzero(new)
-        if not len(at):
+        (impressions, labels) = np.nonzero(new)
+        if not len(impressions):
             return []
-        shape = (len(at), new.shape[1])
-        indexes = np.arange(len(at))
-        single = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-        single.values[indexes, labels] = chosen.values[at, labels]
-        single.delays_us[indexes, labels] = chosen.delays_us[at, labels]
-        entries = entries[at]
+
+        indexes = np.arange(len(impressions))
+        single = self._no_actions(len(impressions))
+        single.values[indexes, labels] = chosen.values[impressions, labels]
+        single.delays_us[indexes, labels] = chosen.delays_us[impressions, labels]
+
+        entries = entries[impressions]
         rows = self._segments.take(table.segments[entries], table.places[entries])
-        at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
+        at_us = table.shown_us[entries] + chosen.delays_us[impressions, labels]
         return [build_count_only_records(rows, self._spec, single, at_us, shown=False)]
 
     def _choose_actions(self, entries: I32, within_us: int) -> ChosenActions:

@@ -28,13 +28,19 @@ ROW = np.dtype(
     [("low", "u8"), ("high", "u8"), ("shown_us", "i8"), ("due_us", "i8"), ("serial", "i8")]  # noqa: RUF005
     + [("segments", "i4"), ("places", "i4"), ("reported", "u4"), ("tallied", "u4"), ("phase", "u1")]
 )
-_TICK_BITS, _HASH_BITS = 20, 44
+_TICK_BITS = 20
+_HASH_BITS = 44
 _TICK_MASK = (1 << _TICK_BITS) - 1
 _TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
+# The recent addresses are merged once they exceed one in this many of the older ones.
+_MERGE_RATIO = 16
 # These limits bound temporary memory. A transaction holds every page that it touches.
-_VALUES_AT_ONCE, _ADDRESSES_AT_ONCE = 256, 1 << 20
+_VALUES_AT_ONCE = 256
+_ADDRESSES_AT_ONCE = 1 << 20
 # A request's rows are alike, so compression lets several requests share a page on disk.
-_CODEC, _LEAST_COMPRESSED_BYTES, _SIZE_BYTES = pa.Codec("lz4_raw"), 512, 4
+_CODEC = pa.Codec("lz4_raw")
+_LEAST_COMPRESSED_BYTES = 512
+_SIZE_BYTES = 4
 
 
 class ParkedRows:
@@ -53,11 +59,12 @@ class ParkedRows:
     def add(self, rows: np.ndarray) -> None:
         """Store rows. Those with the same key and due time keep their order."""
         addresses, values = self._group_by_address(rows)
-        for at in range(0, len(values), _VALUES_AT_ONCE):
-            self._database.write(partial(_append_values, values[at : at + _VALUES_AT_ONCE]))
+        for begin in range(0, len(values), _VALUES_AT_ONCE):
+            self._database.write(partial(_append_values, values[begin : begin + _VALUES_AT_ONCE]))
         _merge_sorted(self._recent, addresses)
         self._ticks = np.union1d(self._ticks, rows["due_us"] // self._tick_us)
-        if 16 * len(self._recent) > len(self._older):
+
+        if _MERGE_RATIO * len(self._recent) > len(self._older):
             self._drop_old_addresses()
             _merge_sorted(self._older, self._recent)
             self._recent = np.empty(0, np.uint64)
@@ -68,11 +75,14 @@ class ParkedRows:
             return
         runs = (self._recent, self._older)
         mask = np.uint64(_TICK_MASK)
-        found = [run[find_address_indices(run, keys[:, 1], mask)] for run in runs]
-        names = np.sort(_database_keys(np.concatenate(found)))
+        matches = [run[find_address_indices(run, keys[:, 1], mask)] for run in runs]
+        names = np.sort(_database_keys(np.concatenate(matches)))
+
         wanted = np.sort(keys[:, 0])
-        for at in range(0, len(names), _VALUES_AT_ONCE):
-            yield self._database.write(partial(self._pop, names[at : at + _VALUES_AT_ONCE], wanted))
+        for begin in range(0, len(names), _VALUES_AT_ONCE):
+            yield self._database.write(
+                partial(self._pop, names[begin : begin + _VALUES_AT_ONCE], wanted)
+            )
 
     def take_due(self, until_us: int, enough: int) -> np.ndarray | None:
         """Remove the earliest ticks until they give `enough` rows. Return None if none begins by `until_us`."""
@@ -98,16 +108,18 @@ class ParkedRows:
 
     def _group_by_address(self, rows: np.ndarray) -> tuple[U64, list[tuple[bytes, bytes]]]:
         """Return the distinct addresses of rows, and the database key and value for each."""
-        ticks = (rows["due_us"] // self._tick_us & _TICK_MASK).astype(np.uint64)
-        addresses: U64 = rows["high"] & ~np.uint64(_TICK_MASK) | ticks
+        ticks = ((rows["due_us"] // self._tick_us) & _TICK_MASK).astype(np.uint64)
+        addresses: U64 = (rows["high"] & ~np.uint64(_TICK_MASK)) | ticks
         order = np.argsort(_database_keys(addresses), kind="stable")
         names, starts = np.unique(_database_keys(addresses[order]), return_index=True)
+
         data = rows.take(order).tobytes()
         bounds = pairwise([*(starts * ROW.itemsize).tolist(), len(data)])
         values = [data[begin:end] for begin, end in bounds]
         return addresses[order[starts]], list(zip(_keys_to_bytes(names), values, strict=True))
 
     def _pop(self, names: U64, wanted: U64, transaction: Any) -> np.ndarray:
+        """Remove the rows with the sorted hashes `wanted` from some database values, and return them."""
         values = [_decode_rows(transaction.pop(name)) for name in _keys_to_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
         is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
@@ -117,11 +129,13 @@ class ParkedRows:
     def _drop_old_addresses(self) -> None:
         """Drop repeated addresses and those of past ticks, without copying the array."""
         is_parked = np.zeros(_TICK_MASK + 1, np.bool_)
-        size = 0
         is_parked[self._ticks & _TICK_MASK] = True
-        for at in range(0, len(self._older), _ADDRESSES_AT_ONCE):
-            part = self._older[at : at + _ADDRESSES_AT_ONCE]
-            part = part[is_parked[part & _TICK_MASK] & np.append(part[1:] != part[:-1], [True])]
+
+        size = 0
+        for begin in range(0, len(self._older), _ADDRESSES_AT_ONCE):
+            part = self._older[begin : begin + _ADDRESSES_AT_ONCE]
+            is_last_copy = np.append(part[1:] != part[:-1], [True])
+            part = part[is_parked[part & _TICK_MASK] & is_last_copy]
             self._older[size : size + len(part)] = part
             size += len(part)
         self._older.resize(size, refcheck=False)
@@ -132,6 +146,7 @@ def find_address_indices(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
     lasts = np.unique(hashes | mask)
     ends = np.searchsorted(addresses, lasts, "right")
     counts = ends - np.searchsorted(addresses, lasts ^ mask)
+    # Concatenate the ranges [end - count, end).
     places: I64 = np.repeat(ends - counts.cumsum(), counts) + np.arange(counts.sum())
     return places
 

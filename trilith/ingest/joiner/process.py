@@ -7,7 +7,7 @@
 After a crash before step 2, the same records are read again. After a later crash, the next start appends the
 committed examples, and partitions that already have the sequence number ignore them. That append splits the
 examples among the partitions as the commit recorded, even if the job's settings have changed. So every example
-is written exactly once. Comments mark the three steps by number, and tests kill the process at each mark.
+is written exactly once. A crash point precedes each step, and tests kill the process there.
 """
 
 from __future__ import annotations
@@ -65,9 +65,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-IMPRESSIONS, ACTIONS = "impressions", "actions"
+IMPRESSIONS = "impressions"
+ACTIONS = "actions"
 # Commit early once this many records, or bytes of examples, are pending.
-_MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
+_MOST_UNSAVED = 1 << 17
+_MOST_UNWRITTEN_BYTES = 32 << 20
 # How often the joiner reports its committed offsets to the input streams, which must retain all later records.
 _KEEP_EVERY_S = 10.0
 _MOST_GATHERED_BYTES = 8 << 20
@@ -159,6 +161,7 @@ class JoinerProcess(CloseOnExit):
         is_live = plan.impressions.is_live and plan.actions.is_live
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._await_s = plan.await_s if is_live else 0.0
+
         self._store = JoinStore(plan.folder)
         self._outputs = OutputWriter([plan.sink, *plan.more_sinks])
         try:
@@ -179,6 +182,7 @@ class JoinerProcess(CloseOnExit):
             self._outputs.close()
             self._store.close()
             raise
+
         self._changes = PendingChanges()
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
@@ -234,34 +238,45 @@ class JoinerProcess(CloseOnExit):
 
     def process_next_chunk(self) -> bool:
         """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
-        left_s = self._join_at_s - self._clock.monotonic_s()
-        has_work = self._pending or self._joiner.is_reloading
-        is_behind = self._joiner.watermark_us < self._inputs.watermark_us() - 1
-        wait_s = _TAKE_S * (
-            1 if self._unsaved or self._unwritten_bytes or is_behind else _IDLE_TAKES
-        )
-        taken = self._inputs.take(max(left_s, 0.0) if has_work or left_s > 0 else wait_s)
+        taken = self._inputs.take(self._input_timeout_s())
         if taken is not None:
             self._buffer_chunk(taken)
+
         now_s = self._clock.monotonic_s()
-        if (
-            now_s >= self._join_at_s
-            or self._inputs.all_ended
-            or self._pending_rows >= DEFAULT_CHUNK_ROWS
-            or self._pending_bytes >= _MOST_GATHERED_BYTES
-        ):
+        if self._is_join_due(now_s):
             watermark_us = self._inputs.watermark_us()
-            streams = {*self._pending}
+            streams = set(self._pending)
             self._join_buffered(watermark_us)
-            is_time = now_s >= self._committed_s + self._plan.commit_every_s
-            if (
-                self._unsaved >= _MOST_UNSAVED
-                or self._unwritten_bytes >= _MOST_UNWRITTEN_BYTES
-                or (is_time and (self._unsaved or self._unwritten_bytes))
-            ):
+            if self._is_commit_due(now_s):
                 self.commit()
             self._join_at_s = self._next_join_time_s(watermark_us, streams)
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
+
+    @property
+    def _has_uncommitted_work(self) -> bool:
+        return self._unsaved > 0 or self._unwritten_bytes > 0
+
+    def _input_timeout_s(self) -> float:
+        """Return how long to wait for the next chunk of input."""
+        until_join_s = self._join_at_s - self._clock.monotonic_s()
+        if until_join_s > 0:
+            return until_join_s
+        if self._pending or self._joiner.is_reloading:
+            return 0.0
+
+        is_behind = self._joiner.watermark_us < self._inputs.watermark_us() - 1
+        return _TAKE_S if is_behind or self._has_uncommitted_work else _TAKE_S * _IDLE_TAKES
+
+    def _is_join_due(self, now_s: float) -> bool:
+        is_full = (
+            self._pending_rows >= DEFAULT_CHUNK_ROWS or self._pending_bytes >= _MOST_GATHERED_BYTES
+        )
+        return is_full or now_s >= self._join_at_s or self._inputs.all_ended
+
+    def _is_commit_due(self, now_s: float) -> bool:
+        if self._unsaved >= _MOST_UNSAVED or self._unwritten_bytes >= _MOST_UNWRITTEN_BYTES:
+            return True
+        return self._has_uncommitted_work and now_s >= self._committed_s + self._plan.commit_every_s
 
     def _next_join_time_s(self, watermark_us: int, streams: set[str]) -> float:
         """Return the monotonic time of the next join step. The last step read `streams` and was given `watermark_us`."""
@@ -282,6 +297,7 @@ class JoinerProcess(CloseOnExit):
             # Join the buffered records first, because concatenating two schemas could change the types of keys and
             # times. Do not pass the inputs' watermark: it already counts the new chunk, which is not joined yet.
             self._join_buffered(BEFORE_ALL)
+
         self._pending.setdefault(taken.stream, []).append(records)
         self._pending_rows += records.num_rows
         self._pending_bytes += records.get_total_buffer_size()
@@ -297,6 +313,7 @@ class JoinerProcess(CloseOnExit):
         self._pending_bytes = 0
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
+
         warned = {*self._joiner.warnings}
         crash_point("joiner.join")
         joined = self._joiner.step(
@@ -304,21 +321,28 @@ class JoinerProcess(CloseOnExit):
         )
         self._changes.add(joined)
         if joined.examples is not None:
-            self._unwritten_bytes += (size := joined.examples.nbytes)
+            size = joined.examples.nbytes
+            self._unwritten_bytes += size
             if size > _LARGE_STEP_BYTES:
                 self._joiner.warnings.add(_SIMULTANEOUS)
+
         for warning in sorted(self._joiner.warnings - warned):
             logger.warning("%s", warning)
         for name, message in _WARNINGS.items():
-            if (count := getattr(self.counts, name)) >= self._warn_at[name]:
+            count = getattr(self.counts, name)
+            if count >= self._warn_at[name]:
                 self._warn_at[name] = 2 * count
                 logger.warning(message, count)
 
     def _forward_catalog_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
         """Queue the catalog updates among the actions for the next commit, and return the other actions."""
         plan = self._plan
-        if plan.updates is None or not (is_update := plan.updates.matches(actions)).any():
+        if plan.updates is None:
             return actions
+        is_update = plan.updates.matches(actions)
+        if not is_update.any():
+            return actions
+
         # If every joiner reads the whole stream, only joiner 0 forwards these records.
         if plan.part == 0 or plan.partitioner is not None:
             updates = filter_rows(actions, is_update)
@@ -335,6 +359,7 @@ class JoinerProcess(CloseOnExit):
             # If the policy changed to fake_negatives at the restart, this commit marks all waiting examples as
             # written. Run a join step first, so that the commit also contains those examples.
             self._join_buffered(BEFORE_ALL)
+
         changes = self._changes
         joiner = self._joiner
         examples = concat_batches(changes.examples) if changes.examples else None
@@ -343,6 +368,7 @@ class JoinerProcess(CloseOnExit):
 
             is_kept = ~deleted_record_mask(examples, self._deletions.ids)
             examples = filter_rows(examples, is_kept) if is_kept.any() else None
+
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
         state = replace(
             self._state,
@@ -353,6 +379,7 @@ class JoinerProcess(CloseOnExit):
             counts=replace(joiner.counts),
             eras=(*self._state.eras[:-1], era),
         )
+
         crash_point("joiner.commit")
         self._store.commit(
             state,
@@ -365,8 +392,10 @@ class JoinerProcess(CloseOnExit):
         if examples is not None:
             crash_point("joiner.append")
             self._append_examples(examples, state)
+
         joiner.counts.rejected = self._outputs.rejected
-        self._state, self._changes = state, PendingChanges()
+        self._state = state
+        self._changes = PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open_segment = joiner.segments.newest
         joiner.evict_columns(self._plan.memory_bytes)
@@ -406,6 +435,7 @@ class JoinerProcess(CloseOnExit):
         state = JoinState(partitioner=plan.partitioner) if saved is None else saved
         examples = self._store.pending_examples()
         outputs = self._outputs
+
         if state.partitioner != plan.partitioner:
             raise JoinStoreError(
                 f"the joiner state in {plan.folder} assigns requests to joiners by "
@@ -424,6 +454,7 @@ class JoinerProcess(CloseOnExit):
                 f"{outputs.last_sequence}, but the state has {state.sequence}. Give the joiner its "
                 "previous folder, or a new stream for its examples"
             )
+
         if examples is not None:
             self._append_examples(examples, state)
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
@@ -447,7 +478,8 @@ def restore_joiner(
     joiner = Joiner(
         spec, segments, part=part, parts=parts, spill=spill, new_table=make_entries_table
     )
-    joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
+    joiner.counts = replace(state.counts)
+    joiner.watermark_us = state.watermark_us
 
     def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8, U32]:
         phases = np.full(len(shown.keys), WAITING, np.uint8)
@@ -455,6 +487,7 @@ def restore_joiner(
         phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
         for era in eras:
             phases[era.finalized_mask(shown.shown_us, shown.is_held)] = ENDED
+
         reported = np.zeros(len(phases), np.uint32)
         for number in spec.deferred_delays_us:
             for era in eras:
@@ -466,12 +499,14 @@ def restore_joiner(
         joiner.restore_impressions(shown, phases)
         saved.add(shown, phases, reported)
     saved.seal()
+
     # Each era, a period with the same label settings, covers a range of segment numbers. Number new segments after
     # the ranges of past eras, so that old settings never apply to new impressions.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
         created = next(era for era in state.eras if era.covers_segment(number))
         joiner.restore_actions(_renumber_labels(actions, created.labels, spec))
+
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
     joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.deleted_until_us())
     return joiner
@@ -482,10 +517,12 @@ def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec)
     names = [label.name for label in spec.labels]
     if names == [*labels]:
         return actions
-    now = np.arange(256)
-    now[:REPORTED] = -1
-    now[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
-    numbers = now[actions.labels]
+
+    # A lookup table over all uint8 labels. Those from REPORTED on mark clients' reports, and stay the same.
+    new_numbers = np.arange(256)
+    new_numbers[:REPORTED] = -1
+    new_numbers[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
+    numbers = new_numbers[actions.labels]
     return actions._replace(labels=numbers.astype(np.uint8)).filter(numbers >= 0)
 
 

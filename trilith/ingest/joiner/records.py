@@ -36,10 +36,13 @@ if TYPE_CHECKING:
     from trilith.model.assembly.event_time import EventTimeSpec
 
 # Far enough from the int64 limits that adding a window cannot overflow.
-BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
+BEFORE_ALL = -(1 << 61)
+AFTER_ALL = 1 << 61
 # These stand in NewActions.labels for the action REPORT, and for the action UNUSED of one item or of a whole
 # request. Real labels have lower numbers.
-REPORTED, UNUSED_ITEM, UNUSED_REQUEST = 253, 254, 255
+REPORTED = 253
+UNUSED_ITEM = 254
+UNUSED_REQUEST = 255
 _unused = partial(
     counter, "join_unused", "Impressions and actions that the joiner dropped, by reason."
 )
@@ -137,13 +140,15 @@ def extract_actions(
         wanted = [np.flatnonzero(_equals_mask(names, label.action)) for label in labels]
     numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(rows) for rows in wanted])
     records = records.take(arrow_array(np.concatenate(wanted)))
+
     keys, usable = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
     usable &= timed & (ACTION in records.schema.names)
+
     values = np.ones(len(numbers))
     if VALUE in records.schema.names:
-        found = parse_numbers(records[VALUE])
-        values = np.where(found.missing_mask, 1.0, found.values)
+        parsed = parse_numbers(records[VALUE])
+        values = np.where(parsed.missing_mask, 1.0, parsed.values)
         usable &= np.isfinite(values)
     return NewActions(keys, numbers, values, times_us), usable
 
@@ -171,6 +176,7 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
     rows = _rows_with_action(records, REPORT)
     if not len(rows):
         return None
+
     records = records.take(arrow_array(rows))
     keys, usable = compute_join_keys(records)
     times_us, timed = event_times(records, latest_us)
@@ -178,23 +184,33 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
         to_simplest_type(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
     )
     usable &= timed & ~null_mask(column)
+
+    # Start with an action for each request. `reports` has the report from which each action comes.
     keys = request_keys(keys)
-    of = np.arange(len(rows))
-    positions = np.zeros(len(rows))
+    reports = np.arange(len(rows))
+    values = np.zeros(len(rows))
+
     if usable.any():
         lists = as_lists(column)
-        items = lists.values
-        offsets = lists.offsets
-        owners = np.repeat(of, positions := np.diff(offsets))
-        at = np.flatnonzero(usable[owners] & ~null_mask(items))
-        owners = owners[at]
-        listed = {REQUEST: take_rows(records[REQUEST], owners), ITEM: take_rows(items, at)}
-        keys = np.concatenate([keys, compute_join_keys(pa.RecordBatch.from_pydict(listed))[0]])
-        of = np.append(of, owners)
-        positions = np.append(positions, at - offsets[owners])
-    order = np.lexsort((of, times_us[of]))
-    of, labels = of[order], np.full(len(of), REPORTED, np.uint8)
-    return NewActions(keys[order], labels, positions[order].astype(float), times_us[of]), usable[of]
+        lengths = np.diff(lists.offsets)
+        owners = np.repeat(reports, lengths)
+        items = np.flatnonzero(usable[owners] & ~null_mask(lists.values))
+        owners = owners[items]
+
+        listed = {
+            REQUEST: take_rows(records[REQUEST], owners),
+            ITEM: take_rows(lists.values, items),
+        }
+        item_keys, _ = compute_join_keys(pa.RecordBatch.from_pydict(listed))
+        keys = np.concatenate([keys, item_keys])
+        reports = np.append(reports, owners)
+        values = np.append(lengths, items - lists.offsets[owners])
+
+    order = np.lexsort((reports, times_us[reports]))
+    reports = reports[order]
+    labels = np.full(len(reports), REPORTED, np.uint8)
+    actions = NewActions(keys[order], labels, values[order].astype(float), times_us[reports])
+    return actions, usable[reports]
 
 
 def _rows_with_action(records: pa.RecordBatch, action: str) -> I64:
@@ -206,19 +222,19 @@ def _rows_with_action(records: pa.RecordBatch, action: str) -> I64:
 def null_future_times(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
     """Return the records, with event times later than `latest_us` (int64[n]) replaced by null."""
     times_us, known = event_times(records, AFTER_ALL)
-    absurd = known & (times_us > latest_us)
-    if not absurd.any():
+    is_future = known & (times_us > latest_us)
+    if not is_future.any():
         return records
-    place = records.schema.get_field_index(TIME)
-    column: Any = records.column(place)
+    index = records.schema.get_field_index(TIME)
+    column: Any = records.column(index)
     nothing = pa.scalar(None, column.type)
-    return records.set_column(place, TIME, pc.if_else(arrow_array(absurd), nothing, column))
+    return records.set_column(index, TIME, pc.if_else(arrow_array(is_future), nothing, column))
 
 
 def mark_as_external(records: pa.RecordBatch) -> pa.RecordBatch:
     """Mark records as coming from outside a feed."""
-    own = records.select([name for name in records.schema.names if name != COUNTER])
-    return own.append_column(COUNTER, pa.repeat(OUTSIDE, records.num_rows))
+    unmarked = records.select([name for name in records.schema.names if name != COUNTER])
+    return unmarked.append_column(COUNTER, pa.repeat(OUTSIDE, records.num_rows))
 
 
 def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBatch:
@@ -229,12 +245,14 @@ def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBa
     times_us, known = event_times(records, AFTER_ALL)
     rows = InputRows(records, times_us)
     if rows.has_typed_column(spec.column):
-        given = ~null_mask(to_simplest_type(records[spec.column]))
+        has_own_time = ~null_mask(to_simplest_type(records[spec.column]))
         try:
-            times_us, known = np.where(given, spec.extract(rows), times_us), known | given
-            known[[at for at in rows.rejections if given[at]]] = False
+            times_us = np.where(has_own_time, spec.extract(rows), times_us)
+            known = known | has_own_time
+            known[[row for row in rows.rejections if has_own_time[row]]] = False
         except FeatureError:
-            known &= ~given
+            known &= ~has_own_time
+
     columns: dict[str, Any] = dict(zip(records.schema.names, records.columns, strict=True))
     columns[spec.column] = pa.array(times_us, pa.timestamp("us", "UTC"), mask=~known)
     return pa.RecordBatch.from_pydict(columns)

@@ -44,6 +44,7 @@ class SavedImpressions:
         self._waits_us = np.array(
             [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]
         )
+
         self._segment_numbers: list[int] = []
         self._added: list[tuple[U64, int]] = []
         # For each segment, the earliest time at which one of its impressions is due, or NEVER once it is loaded.
@@ -60,23 +61,28 @@ class SavedImpressions:
 
     def add(self, shown: NewImpressions, phases: U8, reported: U32) -> None:
         """Index a segment's impressions, except those not confirmed as shown. Call seal() after the last segment."""
-        own = ~shown.is_held
-        if own.any():
-            requests = shown.keys[:, 1][own]
+        is_shown = ~shown.is_held
+        if is_shown.any():
+            requests = shown.keys[:, 1][is_shown]
+            # A request's impressions are usually adjacent, and need only one address.
             requests = requests[np.append(requests[1:] != requests[:-1], [True])]
             addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._segment_numbers))
             self._segment_numbers.append(shown.segment)
+
             due_us = self._due_times_us(shown.shown_us, phases, reported)
-            self._added.append((addresses, int(due_us[own].min())))
-            unfinished_us = due_us[own & (phases != ENDED)]
+            self._added.append((addresses, int(due_us[is_shown].min())))
+            unfinished_us = due_us[is_shown & (phases != ENDED)]
             self.first_write_us = int(unfinished_us.min(initial=self.first_write_us))
 
     def seal(self) -> None:
+        """Build the sorted index from the added segments."""
         if self._added:
             addresses, due_us = zip(*self._added, strict=True)
-            self._addresses, self._due_us = np.concatenate(addresses), np.array(due_us)
+            self._addresses = np.concatenate(addresses)
             self._addresses.sort()
-            self._added, self._is_taken = [], np.zeros(len(self._addresses), np.bool_)
+            self._due_us = np.array(due_us)
+            self._is_taken = np.zeros(len(self._addresses), np.bool_)
+            self._added = []
 
     def take(self, requests: U64) -> np.ndarray:
         """Return the impressions of the requests with these hashes, unless they were returned before."""
@@ -84,24 +90,30 @@ class SavedImpressions:
         places = places[~self._is_taken[places]]
         self._is_taken[places] = True
         addresses = self._addresses[places]
-        found = [np.empty(0, ROW)]
+
+        batches = [np.empty(0, ROW)]
         indices = addresses & _SEGMENT_MASK
         for index in np.unique(indices).tolist():
             shown, phases, reported = self._read(self._segment_numbers[index])
             wanted = addresses[indices == index]
-            own = shown.keys[:, 1] & ~_SEGMENT_MASK | index
-            is_wanted = wanted.take(np.searchsorted(wanted, own), mode="clip") == own
-            at = np.flatnonzero(is_wanted & ~shown.is_held)
-            rows = np.zeros(len(at), ROW)
-            rows["low"], rows["high"] = shown.keys[at].T
-            rows["shown_us"], rows["phase"] = shown.shown_us[at], phases[at]
-            rows["due_us"] = self._due_times_us(shown.shown_us[at], phases[at], reported[at])
-            rows["reported"] = reported[at]
-            rows["segments"], rows["places"] = shown.segment, at
+            stored = shown.keys[:, 1] & ~_SEGMENT_MASK | index
+            is_wanted = wanted.take(np.searchsorted(wanted, stored), mode="clip") == stored
+            selected = np.flatnonzero(is_wanted & ~shown.is_held)
+
+            rows = np.zeros(len(selected), ROW)
+            rows["low"], rows["high"] = shown.keys[selected].T
+            rows["shown_us"] = shown.shown_us[selected]
+            rows["phase"] = phases[selected]
+            rows["due_us"] = self._due_times_us(
+                shown.shown_us[selected], phases[selected], reported[selected]
+            )
+            rows["reported"] = reported[selected]
+            rows["segments"] = shown.segment
+            rows["places"] = selected
             # Negative numbers put these impressions before all new ones, in their order of arrival.
-            rows["serial"] = ((index - len(self._segment_numbers)) << 32) + at
-            found.append(rows)
-        return np.concatenate(found)
+            rows["serial"] = ((index - len(self._segment_numbers)) << 32) + selected
+            batches.append(rows)
+        return np.concatenate(batches)
 
     def take_next_due(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
         """Yield saved impressions, one segment at a time, until about ROWS_PER_STEP have been loaded.

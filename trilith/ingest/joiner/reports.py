@@ -18,7 +18,7 @@ from trilith.model.columns.arrow import nullify_where
 from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I32, I64, U64, Bool
+    from trilith.base.arrays import F64, I32, I64, U64, Bool
     from trilith.ingest.joiner.records import NewActions, NewImpressions
     from trilith.ingest.joiner.segments import Segments
     from trilith.ingest.joiner.spec import JoinSpec
@@ -72,10 +72,12 @@ class HeldCandidates:
         entries = table.find_or_create(keys)
         new = table.new_impression_indices(entries)
         entries = entries[new]
-        rows = new % len(places)
+        rows = new % len(places)  # `keys` has each candidate twice: as an item, then as a request
+
         table.phase[entries] = WAITING
         table.shown_us[entries] = candidates.shown_us[rows]
-        table.segments[entries], table.places[entries] = candidates.segment, places[rows]
+        table.segments[entries] = candidates.segment
+        table.places[entries] = places[rows]
         table.set_due(entries, candidates.shown_us[rows] + self._spec.close_delay_us)
         return keys[new[table.reported[entries] > 0]]
 
@@ -84,21 +86,43 @@ class HeldCandidates:
         table = self._table
         entries = table.find_or_create(reports.keys)
         values = reports.values.copy()
+
+        # Each report is a row for its request, followed by a row for each item.
         bounds = np.append(np.flatnonzero(request_key_mask(reports.keys)), len(entries))
         requests = entries[bounds[:-1]]
-        _, of, counts = np.unique(requests, return_inverse=True, return_counts=True)
+        _, inverse, counts = np.unique(requests, return_inverse=True, return_counts=True)
+        has_several_reports = (table.reported[requests] > 0) | (counts[inverse] > 1)
+
         known: dict[np.int32, float] = {}
-        for at in np.flatnonzero((table.reported[requests] > 0) | (counts[of] > 1)):
-            own, indices = (part[bounds[at] : bounds[at + 1]] for part in (entries, values))
-            end, *found = (known.setdefault(entry, table.reported[entry] - 1.0) for entry in own)
-            new = indices[1:][np.less(found, 0)]
-            # A list with an item at its known position is the whole list. So is one whose nulls skip that far.
-            if len(new) and new[0] < end and not (indices[1:] == found).any():
-                indices += end if len(new) == len(found) else end - new[0]
-            for entry, position in zip(own, indices, strict=True):
-                known[entry] = position if known[entry] < 0 else known[entry]
-            known[own[0]] = max(end, indices[0])
+        for report in np.flatnonzero(has_several_reports):
+            rows = slice(bounds[report], bounds[report + 1])
+            self._continue_positions(entries[rows], values[rows], known)
         return reports._replace(values=values)
+
+    def _continue_positions(
+        self, entries: I32, positions: F64, known: dict[np.int32, float]
+    ) -> None:
+        """Shift one report's positions, in place, to follow those of its request's earlier reports.
+
+        known: The position of each entry so far, or -1. It is updated with this report.
+        """
+        for entry in entries:
+            known.setdefault(entry, self._table.reported[entry] - 1.0)
+        request = entries[0]
+        end = known[request]
+        earlier = np.array([known[entry] for entry in entries[1:]])
+        new = positions[1:][earlier < 0]
+
+        # A list with an item at its known position is the whole list. So is one whose nulls skip that far.
+        is_continuation = len(new) > 0 and new[0] < end and not (positions[1:] == earlier).any()
+        if is_continuation:
+            are_all_new = len(new) == len(earlier)
+            positions += end if are_all_new else end - new[0]
+
+        for entry, position in zip(entries, positions, strict=True):
+            if known[entry] < 0:
+                known[entry] = position
+        known[request] = max(end, positions[0])
 
     def record_reports(self, reports: NewActions) -> U64:
         """Record reported items, and return the keys of those that are held. An item's first report counts."""
@@ -106,15 +130,20 @@ class HeldCandidates:
         entries = table.find_or_create(reports.keys)
         first = np.unique(table.serial[entries], return_index=True)[1]
         first = first[table.reported[entries[first]] == 0]
-        whole = request_key_mask(reports.keys)
+
+        is_request = request_key_mask(reports.keys)
         reported = reports.values.astype(np.uint32) + 1
-        np.maximum.at(table.reported, entries[whole], reported[whole])
+        np.maximum.at(table.reported, entries[is_request], reported[is_request])
         entries = entries[first]
         table.reported[entries] = np.maximum(table.reported[entries], reported[first])
-        alone = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
-        table.shown_us[entries[alone]], table.phase[entries[alone]] = NOT_SHOWN, WAITING
-        table.set_due(entries[alone], reports.times_us[first[alone]] + _UNMATCHED_US)
-        held: U64 = reports.keys[first[~alone]]
+
+        lacks_candidate = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
+        table.shown_us[entries[lacks_candidate]] = NOT_SHOWN
+        table.phase[entries[lacks_candidate]] = WAITING
+        table.set_due(
+            entries[lacks_candidate], reports.times_us[first[lacks_candidate]] + _UNMATCHED_US
+        )
+        held: U64 = reports.keys[first[~lacks_candidate]]
         return held
 
     def impressions(self, keys: U64) -> list[tuple[pa.RecordBatch, U64, I64]]:
@@ -123,10 +152,12 @@ class HeldCandidates:
         keys = keys[~request_key_mask(keys)]
         if not len(keys):
             return []
+
         entries = table.find_or_create(keys)
         order = np.lexsort((table.reported[entries], keys[:, 1], table.shown_us[entries]))
         entries = entries[order]
         rows = self._segments.take(table.segments[entries], table.places[entries])
+
         columns: dict[str, Any] = dict(zip(rows.schema.names, rows.columns, strict=True))
         columns[POSITION] = table.reported[entries].astype(np.int64) - 1
         if PROPENSITY in columns:
@@ -144,14 +175,17 @@ class HeldCandidates:
         return np.concatenate(unreported), len(np.unique(np.concatenate(unmatched)))
 
     def _drop_due(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
+        """Expire entries. Return the request hashes of the unreported requests and of the unmatched reports."""
         table = self._table
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
-        table.phase[due], table.phase[unmatched] = ENDED, WRITTEN
+        table.phase[due] = ENDED
+        table.phase[unmatched] = WRITTEN
         # A report waits for as long as its candidates are accepted. After that, a new report counts again.
         until_us = watermark_us + self._spec.close_delay_us + self._spec.remember_us
         table.set_due(unmatched, np.full(len(unmatched), until_us))
         table.reported[due[~is_held & (table.phase[due] == ENDED)]] = 0
+
         held = due[is_held]
         is_item = table.low[held] != table.high[held]
         self._segments.release(table.segments[held[is_item]])

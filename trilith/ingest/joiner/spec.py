@@ -13,17 +13,25 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, U32
 
 # The columns by which impressions and actions are joined.
-REQUEST, ITEM, ACTION, VALUE, TIME = "request_id", "item", "action", "value", "event_ts_us"
+REQUEST = "request_id"
+ITEM = "item"
+ACTION = "action"
+VALUE = "value"
+TIME = "event_ts_us"
 # The columns that mark a correction, weight an example, and hold the impression's model score.
-CORRECTS, WEIGHT, SCORE = "corrects", "weight", "score"
+CORRECTS = "corrects"
+WEIGHT = "weight"
+SCORE = "score"
 # The action by which a client reports that it did not use a response, unless a label has this action.
 UNUSED = "unused"
 # The action by which a client reports what it showed, unless a label has this action, and its list of items.
-REPORT, ITEMS = "shown_items", "items"
+REPORT = "shown_items"
+ITEMS = "items"
 # An impression with a value in this column waits for a report: its position in the server's slate, or -1.
 PLANNED = "position_before_report"
 # The columns that a report changes.
-POSITION, PROPENSITY = "position", "propensity"
+POSITION = "position"
+PROPENSITY = "propensity"
 # The cap on a correction's weight, however confident the model was.
 MOST_WEIGHT = 100.0
 
@@ -94,10 +102,11 @@ class JoinSpec:
     def __post_init__(self) -> None:
         if not 1 <= len(self.labels) <= _MOST_LABELS:
             raise JoinSpecError(f"found {len(self.labels)} labels; define 1 to {_MOST_LABELS}")
-        made = [column for label in self.labels for column in label.columns]
-        for name in made:
-            if made.count(name) > 1 or name in (REQUEST, ITEM, TIME, CORRECTS, WEIGHT):
+        columns = [column for label in self.labels for column in label.columns]
+        for name in columns:
+            if columns.count(name) > 1 or name in (REQUEST, ITEM, TIME, CORRECTS, WEIGHT):
                 raise JoinSpecError(f"two output columns are named {name!r}; rename the label")
+
         for label in self.labels:
             if label.window_us <= 0:
                 raise JoinSpecError(f"the window of label {label.name!r} must be positive")
@@ -106,14 +115,18 @@ class JoinSpec:
                     f"label {label.name!r} keeps an action's value, which the fake_negatives policy "
                     "does not support; choose another policy, or set keep to occurred"
                 )
-        has_first = self.policy in ("drop", "two_windows")
-        if has_first != (self.first_us is not None):
-            advice = "needs a first window" if has_first else "has no first window; remove it"
+
+        needs_first_window = self.policy in ("drop", "two_windows")
+        if needs_first_window != (self.first_us is not None):
+            advice = (
+                "needs a first window" if needs_first_window else "has no first window; remove it"
+            )
             raise JoinSpecError(f"policy {self.policy} {advice}")
         if self.first_us is not None and not 0 < self.first_us < self.longest_window_us:
             raise JoinSpecError(
                 "first_window must be longer than 0 and shorter than the longest label window"
             )
+
         if self.late_us and (self.emits_corrections or self.tallied is None):
             raise JoinSpecError(
                 "late_window needs the policy wait or drop, serve.impressions, and a model that counts "
@@ -132,7 +145,9 @@ class JoinSpec:
     @property
     def close_delay_us(self) -> int:
         """The delay in microseconds after an impression by which its example and late labels are written."""
-        return self.longest_window_us if self.policy != "drop" else self.first_us or 0
+        if self.policy == "drop":
+            return self.first_us or 0
+        return self.longest_window_us
 
     @property
     def keep_delay_us(self) -> int:
@@ -144,28 +159,33 @@ class JoinSpec:
         """The time after an impression at which its example is written, or None for immediately."""
         if self.policy == "fake_negatives":
             return None
-        return self.first_us or max(
-            label.window_us for label in self.labels if not label.is_deferred
-        )
+        if self.first_us is not None:
+            return self.first_us
+        return max(label.window_us for label in self.labels if not label.is_deferred)
 
     @property
     def deferred_delays_us(self) -> dict[int, int]:
         """The time after an impression at which each deferred label is written, by the label's index."""
-        windows_us = {label.name: label.window_us for label in self.labels}
         return {
-            number: self.first_us
-            or max(
-                self.write_delay_us or 0, *(windows_us[name] for name in (label.name, *label.given))
-            )
-            for number, label in enumerate(self.labels)
+            index: self._deferred_delay_us(label)
+            for index, label in enumerate(self.labels)
             if label.is_deferred
         }
+
+    def _deferred_delay_us(self, label: LabelSpec) -> int:
+        """Return the delay of a label that waits for the example, its own window and the windows of `given`."""
+        if self.first_us is not None:
+            return self.first_us
+        windows_us = {other.name: other.window_us for other in self.labels}
+        awaited_us = [windows_us[name] for name in label.given]
+        return max(self.write_delay_us or 0, label.window_us, *awaited_us)
 
     def next_delays_us(self, reported: U32) -> I64:
         """Return how long after written impressions they are due again, given the bit masks of their written labels."""
         delays_us = np.full(len(reported), self.keep_delay_us)
-        for number, delay_us in self.deferred_delays_us.items():
-            np.minimum(delays_us, delay_us, out=delays_us, where=reported >> number & 1 == 0)
+        for index, delay_us in self.deferred_delays_us.items():
+            is_unwritten = (reported >> index) & 1 == 0
+            np.minimum(delays_us, delay_us, out=delays_us, where=is_unwritten)
         return delays_us
 
     @property

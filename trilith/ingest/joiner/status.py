@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 # A step takes a fraction of a second, unless a disk hangs.
 _STEP_S = 5.0
 # The counts are sampled at this interval, and compared with those of RECENT_MINUTES ago.
-_SAMPLE_S, RECENT_MINUTES = 10, 10
+_SAMPLE_S = 10
+RECENT_MINUTES = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +60,14 @@ class JoinStallDetector:
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
         """Record a completed join step. `held_back_s` extends the stall timeout by an expected delay."""
         self._held_back_s = held_back_s
-        self._counts, self._last_step_s = counts, self._clock.monotonic_s()
+        self._counts = counts
+        self._last_step_s = self._clock.monotonic_s()
         if self._last_step_s >= self._sampled_s + _SAMPLE_S:
             self._samples.append(replace(counts))
             self._sampled_s = self._last_step_s
         if watermark_us != self._watermark_us or not counts.waiting_count:
-            self._watermark_us, self._watermark_moved_s = watermark_us, self._last_step_s
+            self._watermark_us = watermark_us
+            self._watermark_moved_s = self._last_step_s
 
     def record_failure(self, fault: str) -> None:
         """Record that joining has stopped with an error. The next mark_started() clears the error."""
@@ -78,9 +81,9 @@ class JoinStallDetector:
         earlier = self._samples[0] if self._samples else None
         if moved_s is None or is_compiling():
             return JoinStatus(self._counts, self._fault, earlier=earlier)
-        step_s, still_s = (
-            now_s - max(at_s, self._compiled_s) for at_s in (self._last_step_s, moved_s)
-        )
+
+        step_s = now_s - max(self._last_step_s, self._compiled_s)
+        still_s = now_s - max(moved_s, self._compiled_s)
         if step_s <= _STEP_S:
             step_s = 0.0
         if still_s <= self._timeout_s + self._held_back_s:

@@ -44,18 +44,24 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 # Only a joiner that has met reports of shown items writes version 4, so that others can be downgraded.
-_VERSION, _WITH_REPORTS = 3, 4
+_VERSION = 3
+_WITH_REPORTS = 4
 _REPORT_COUNTS = ("candidates", "reports", "reports_missing", "reports_unmatched")
 # Version 2 lacks some fields, whose defaults describe it.
 _READABLE = (2, _VERSION, _WITH_REPORTS)
 # Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
 _HELD_US = AFTER_ALL - BEFORE_ALL
-_PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
+_PAYLOAD = b"p"
+_KEYS = b"k"
+_ACTIONS = b"a"
+_STATE = b"s"
+_EXAMPLES = b"x"
 # This time is not a field of JoinState, because earlier releases reject unknown fields.
 _FORGOTTEN = b"f"
 _DATA = "data.mdb"
 # A file with the last sequence number that reached all sinks. It is not synced, because sinks ignore a repeat.
-_APPENDED, _SEQUENCE = "appended", struct.Struct(">Q")
+_APPENDED = "appended"
+_SEQUENCE = struct.Struct(">Q")
 _PLACE = struct.Struct(">II")
 _LAST = 0xFFFFFFFF
 _KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
@@ -67,7 +73,8 @@ _ONE_THREAD = pa.ipc.IpcReadOptions(use_threads=False)
 # A full segment with more pieces is saved again as one.
 _MOST_PIECES = 5
 # A slice has this size for every so many columns, because each of its columns has a fixed cost.
-_SLICE_BYTES, _SLICE_COLUMNS = 256 << 10, 40
+_SLICE_BYTES = 256 << 10
+_SLICE_COLUMNS = 40
 _PIECE_KEY_BYTES = 1 + _PLACE.size
 # Expired keys and actions are deleted once in this many commits, because finding them visits every segment.
 _TIDY_EVERY = 64
@@ -132,41 +139,38 @@ class JoinState:
     @property
     def mark(self) -> bytes:
         """A digest of the input that this state covers, which determines the examples of its commit."""
-        read = sorted((name, sorted(at.items())) for name, at in self.positions.items())
+        read = sorted((name, sorted(offsets.items())) for name, offsets in self.positions.items())
         return xxh3_64_digest(msgpack.packb([read, self.watermark_us]))
 
     def encode(self) -> bytes:
-        found = {"version": _WITH_REPORTS, **asdict(self)}
-        del found["counts"]["rejected"]
-        if not any(found["counts"][name] for name in _REPORT_COUNTS):
-            found["version"] = _VERSION
+        fields = {"version": _WITH_REPORTS, **asdict(self)}
+        del fields["counts"]["rejected"]
+        if not any(fields["counts"][name] for name in _REPORT_COUNTS):
+            fields["version"] = _VERSION
             for name in _REPORT_COUNTS:
-                del found["counts"][name]
-        for era in found["eras"]:
+                del fields["counts"][name]
+        for era in fields["eras"]:
             for name in ("late_us", "deferred_us"):
                 if not era[name]:
                     del era[name]  # earlier releases reject unknown fields
-        packed: bytes = msgpack.packb(found)
+        packed: bytes = msgpack.packb(fields)
         return packed
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Deserialize a state. Raises JoinStoreError for an unsupported format version."""
-        found = msgpack.unpackb(data)
-        if found.pop("version") not in _READABLE:
+        fields = msgpack.unpackb(data)
+        if fields.pop("version") not in _READABLE:
             raise JoinStoreError(
                 "the joiner's state was written by another version of Trilith; run that version until "
                 "its streams have ended, or start with an empty folder"
             )
-        return cls(
-            **{
-                **found,
-                "counts": JoinCounts(**found["counts"]),
-                "eras": tuple(
-                    SettingsEra(**{**era, "labels": tuple(era["labels"])}) for era in found["eras"]
-                ),
-            }
-        )
+
+        fields["counts"] = JoinCounts(**fields["counts"])
+        for era in fields["eras"]:
+            era["labels"] = tuple(era["labels"])
+        fields["eras"] = tuple(SettingsEra(**era) for era in fields["eras"])
+        return cls(**fields)
 
 
 class PendingChanges:
@@ -180,8 +184,10 @@ class PendingChanges:
 
     def add(self, joined: JoinStepResult) -> None:
         self.shown += joined.shown
-        self.acted += [] if joined.acted is None else [joined.acted]
-        self.examples += [] if joined.examples is None else [joined.examples]
+        if joined.acted is not None:
+            self.acted.append(joined.acted)
+        if joined.examples is not None:
+            self.examples.append(joined.examples)
         self.gone += joined.gone
 
 
@@ -197,6 +203,7 @@ class JoinStore:
             raise JoinStoreError(
                 f"cannot use {folder} for the joiner's state: {error.strerror}; choose another folder"
             ) from error
+
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -205,6 +212,7 @@ class JoinStore:
                 f"{folder} is in use by another joiner; stop that joiner, or give each joiner a "
                 "different --part"
             ) from error
+
         self._folder = folder
         data = folder / _DATA
         # The wall-clock time of the last commit, or AFTER_ALL if there was none.
@@ -214,6 +222,7 @@ class JoinStore:
         except JoinStoreError:
             self._lock.close()
             raise
+
         self._scratch: list[Database] = []
         # The latest event time among each segment's keys, and among its actions.
         self._newest_us: dict[tuple[bytes, int], int] = {}
@@ -273,6 +282,7 @@ class JoinStore:
     def load_columns(self, segment: int, places: I32) -> pa.RecordBatch:
         """Load the columns of the impressions at these places of a segment, in this order."""
         wanted = np.sort(places)
+        # The current slice starts at the segment's row `begin`, and holds wanted[first:end].
         begin = 0
         end = 0
         parts = []
@@ -281,6 +291,7 @@ class JoinStore:
                 # Earlier releases saved whole pieces, whose keys have no range of rows.
                 rows = _decode_rows(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
                 count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
+
                 first = end
                 end = bisect_left(wanted, begin + count)
                 if first < end:
@@ -289,12 +300,13 @@ class JoinStore:
                         if rows is None
                         else without_view_types(rows)
                     )
-                    own = wanted[first:end] - begin
-                    is_all = len(own) == count and np.array_equal(own, np.arange(count))
-                    parts.append(rows if is_all else rows.take(arrow_array(own)))
+                    in_slice = wanted[first:end] - begin
+                    is_all = len(in_slice) == count and np.array_equal(in_slice, np.arange(count))
+                    parts.append(rows if is_all else rows.take(arrow_array(in_slice)))
                 if end == len(wanted):
                     break
                 begin += count
+
         if np.array_equal(wanted, places):
             return concat_batches(parts)
         return concat_batches(parts).take(arrow_array(wanted.searchsorted(places)))
@@ -354,7 +366,8 @@ class JoinStore:
         """
         self._part += 1
         is_tidying = self._part % _TIDY_EVERY == 1 or state.watermark_us == AFTER_ALL
-        if (forgotten_us := self.deleted_until_us()) is None:
+        forgotten_us = self.deleted_until_us()
+        if forgotten_us is None:
             # An earlier release may have deleted anything that has expired.
             forgotten_us = BEFORE_ALL if self.state() is None else oldest_us - 1
 
@@ -365,13 +378,16 @@ class JoinStore:
                 keys["shown_us"] = shown.shown_us + shown.is_held * _HELD_US
                 self._append_segment_data(transaction, _KEYS, shown.segment, keys.tobytes())
                 self._track_newest_time(_KEYS, shown.segment, shown.shown_us)
+
             for acted in changes.acted:
                 actions = np.empty(len(acted.keys), _ACTION)
                 actions["low"], actions["high"] = acted.keys.T
-                actions["time_us"], actions["value"] = acted.times_us, acted.values
+                actions["time_us"] = acted.times_us
+                actions["value"] = acted.values
                 actions["label"] = acted.labels
                 self._append_segment_data(transaction, _ACTIONS, newest, actions.tobytes())
                 self._track_newest_time(_ACTIONS, newest, acted.times_us)
+
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
                 _delete_segment_data(transaction, _PAYLOAD, number)
@@ -381,6 +397,7 @@ class JoinStore:
                     _delete_segment_data(transaction, kind, number)
                 latest_us = max([forgotten_us, *(self._newest_us[place] for place in expired)])
                 transaction.put(_FORGOTTEN, msgpack.packb(latest_us))
+
             if examples is not None:
                 transaction.put(_EXAMPLES, _serialize_rows(examples))
             else:
@@ -398,6 +415,7 @@ class JoinStore:
         by_segment: dict[int, list[pa.RecordBatch]] = {}
         for shown, rows in changes.shown:
             by_segment.setdefault(shown.segment, []).append(rows)
+
         merged = {
             number
             for number in full.keys() - set(changes.gone)
@@ -411,6 +429,7 @@ class JoinStore:
                 if len(parts) > 1:
                     _delete_segment_data(transaction, kind, number)
                     transaction.put(_make_key(kind, number, 0), b"".join(parts))
+
         for number in by_segment.keys() - merged - set(changes.gone):
             _put_payload(transaction, number, self._part, concat_batches(by_segment[number]))
 
@@ -458,10 +477,10 @@ def _segment_from_key(key: bytes) -> int:
 
 def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch) -> None:
     begin = 0
-    for own in split_batch(rows, _SLICE_BYTES * max(1, rows.num_columns // _SLICE_COLUMNS)):
-        key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(own))
-        transaction.put(key, _compress_rows(own))
-        begin += len(own)
+    for piece in split_batch(rows, _SLICE_BYTES * max(1, rows.num_columns // _SLICE_COLUMNS)):
+        key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(piece))
+        transaction.put(key, _compress_rows(piece))
+        begin += len(piece)
 
 
 def _segment_data_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:

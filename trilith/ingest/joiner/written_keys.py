@@ -38,37 +38,39 @@ class WrittenKeys:
 
     def add(self, keys: U64, shown_us: I64) -> None:
         """Add the keys, uint64[n], of impressions shown at `shown_us`, int64[n]."""
-        for part, rows in self._group_by_bucket(shown_us):
-            if part not in self._buckets:
-                self._buckets[part] = _Bucket(self._spill)
-            self._buckets[part].add(keys[rows])
+        for number, rows in self._group_by_bucket(shown_us):
+            if number not in self._buckets:
+                self._buckets[number] = _Bucket(self._spill)
+            self._buckets[number].add(keys[rows])
 
     def contains(self, keys: U64, shown_us: I64) -> Bool:
         """Return a mask of the keys that were added with these times."""
-        found = np.zeros(len(keys), np.bool_)
-        for part, rows in self._group_by_bucket(shown_us):
-            if part in self._buckets:
-                found[rows] = self._buckets[part].contains(keys[rows])
-        return found
+        is_known = np.zeros(len(keys), np.bool_)
+        for number, rows in self._group_by_bucket(shown_us):
+            if number in self._buckets:
+                is_known[rows] = self._buckets[number].contains(keys[rows])
+        return is_known
 
     def contains_at_any_time(self, keys: U64) -> Bool:
         """Return a mask of the keys that were added with any time."""
-        found = np.zeros(len(keys), np.bool_)
+        is_known = np.zeros(len(keys), np.bool_)
         for bucket in self._buckets.values():
-            found |= bucket.contains(keys)
-        return found
+            is_known |= bucket.contains(keys)
+        return is_known
 
     def drop_before(self, shown_before_us: int) -> None:
         """Drop the buckets whose impressions were all shown before the given time."""
-        for part in [p for p in self._buckets if (p + 1) * self._part_us <= shown_before_us]:
-            del self._buckets[part]
+        for number in list(self._buckets):
+            end_us = (number + 1) * self._part_us
+            if end_us <= shown_before_us:
+                del self._buckets[number]
 
     def _group_by_bucket(self, shown_us: I64) -> Iterator[tuple[int, slice | Bool]]:
-        parts = shown_us // self._part_us
-        if len(parts) and (parts == parts[0]).all():
-            yield int(parts[0]), slice(None)
+        numbers = shown_us // self._part_us
+        if len(numbers) and (numbers == numbers[0]).all():
+            yield int(numbers[0]), slice(None)
         else:
-            yield from ((part, parts == part) for part in np.unique(parts).tolist())
+            yield from ((number, numbers == number) for number in np.unique(numbers).tolist())
 
 
 class _Bucket:
@@ -99,10 +101,10 @@ class _Bucket:
             # A mapping that was kept would accumulate resident pages.
             saved = np.asarray(np.memmap(self._file, np.uint64, "r", shape=self._bounds[-1]))
             runs = [*runs, *(saved[begin:end] for begin, end in pairwise(self._bounds))]
-        found = np.zeros(len(keys), np.bool_)
+        is_known = np.zeros(len(keys), np.bool_)
         for run in runs:
-            found |= run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
-        return found
+            is_known |= run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
+        return is_known
 
     def _append_run(self, run: U64) -> bool:
         """Append a run to the file, and return whether that succeeded."""
