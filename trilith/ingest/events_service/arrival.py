@@ -22,15 +22,17 @@ EVENT_TIME = "event_ts_us"
 def fill_missing_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
     """Return the records with each missing event time set to `now_us`."""
     names = records.schema.names
-    if names.count(EVENT_TIME) != 1:  # the log rejects duplicate column names
-        times = arrow_array(np.full(records.num_rows, now_us))
-        return records if names.count(EVENT_TIME) else records.append_column(EVENT_TIME, times)
-    place = names.index(EVENT_TIME)
-    column: Any = records.column(place)
+    if EVENT_TIME not in names:
+        return records.append_column(EVENT_TIME, arrow_array(np.full(records.num_rows, now_us)))
+    if names.count(EVENT_TIME) > 1:  # the log rejects duplicate column names
+        return records
+
+    index = names.index(EVENT_TIME)
+    column: Any = records.column(index)
     if pt.is_integer(column.type) and not column.null_count:
         return records
     filled = _fill_time_column(to_simplest_type(column), now_us)
-    return records if filled is None else records.set_column(place, EVENT_TIME, filled)
+    return records if filled is None else records.set_column(index, EVENT_TIME, filled)
 
 
 def _fill_time_column(column: ArrowArray, now_us: int) -> ArrowArray | None:
@@ -41,15 +43,19 @@ def _fill_time_column(column: ArrowArray, now_us: int) -> ArrowArray | None:
     missing = parse_numbers(column).missing_mask
     if not missing.any():
         return None
+
     now: Any = pa.scalar(now_us, pa.int64())
-    if pt.is_timestamp(kind) or pt.is_date(kind):
-        kind = pa.timestamp("us", getattr(kind, "tz", None))
+    if pt.is_timestamp(kind):
+        kind = pa.timestamp("us", kind.tz)
+    elif pt.is_date(kind):
+        kind = pa.timestamp("us")
     elif pt.is_integer(kind) or pt.is_null(kind):
         kind = pa.int64()
     elif pt.is_floating(kind) or pt.is_decimal(kind):
         kind = pa.float64()
     else:
         kind = pa.string()
+
     values: Any = column
     filled: ArrowArray = pc.if_else(arrow_array(missing), now.cast(kind), values.cast(kind))
     return filled

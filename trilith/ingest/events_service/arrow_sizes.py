@@ -25,7 +25,10 @@ MOST_BYTES = 256 << 20
 MOST_CELLS = 20_000_000
 
 # Field numbers in the tables of Arrow's Message.fbs.
-_HEADER, _DICTIONARY_DATA, _BUFFERS, _COMPRESSION = 2, 1, 2, 3
+_HEADER = 2  # of Message
+_DICTIONARY_DATA = 1  # of DictionaryBatch
+_BUFFERS = 2  # of RecordBatch
+_COMPRESSION = 3  # of RecordBatch
 
 
 def check_buffers(data: bytes) -> None:
@@ -83,10 +86,10 @@ def _value_lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
     if pt.is_primitive(kind) or pt.is_null(kind):
         return np.full(len(values), 8, np.int64)
     lengths: Any = pc.call_function("binary_length", [values])
-    found: np.ndarray[Any, np.dtype[np.int64]] = (
+    sizes: np.ndarray[Any, np.dtype[np.int64]] = (
         lengths.fill_null(0).to_numpy().astype(np.int64, copy=False)
     )
-    return found
+    return sizes
 
 
 def _declared_bytes(message: Any) -> int:
@@ -100,21 +103,28 @@ def _declared_bytes(message: Any) -> int:
     batch = _flatbuffer_table(data, root, _HEADER)
     if message.type == "dictionary":
         batch = _flatbuffer_table(data, batch, _DICTIONARY_DATA)
-    if not _flatbuffer_field(data, batch, _COMPRESSION) or not _flatbuffer_field(
-        data, batch, _BUFFERS
-    ):
+
+    is_compressed = _flatbuffer_field(data, batch, _COMPRESSION) != 0
+    if not is_compressed or not _flatbuffer_field(data, batch, _BUFFERS):
         return 0
+
+    # The list of buffers is a 4-byte count, followed by each buffer's 8-byte position and length.
     buffers = _flatbuffer_table(data, batch, _BUFFERS)
     (count,) = struct.unpack_from("<I", data, buffers)
     size = 0
-    for at, length in struct.iter_unpack("<qq", data[buffers + 4 : buffers + 4 + 16 * count]):
+    for position, length in struct.iter_unpack("<qq", data[buffers + 4 : buffers + 4 + 16 * count]):
         if length >= 8:
             # A compressed buffer starts with its size. -1 means that the buffer is not compressed.
-            size += max(struct.unpack_from("<q", body, at)[0], 0)
+            size += max(struct.unpack_from("<q", body, position)[0], 0)
     return size
 
 
 def _flatbuffer_field(data: memoryview, table: int, number: int) -> int:
+    """Return the position of a table's field, or 0 if it is absent.
+
+    A table starts with the distance back to its vtable. The vtable has 2-byte numbers: its own size, the table's
+    size, and each field's offset in the table.
+    """
     (back,) = struct.unpack_from("<i", data, table)
     vtable = table - back
     (size,) = struct.unpack_from("<H", data, vtable)
@@ -125,6 +135,7 @@ def _flatbuffer_field(data: memoryview, table: int, number: int) -> int:
 
 
 def _flatbuffer_table(data: memoryview, table: int, number: int) -> int:
-    at = _flatbuffer_field(data, table, number)
-    (offset,) = struct.unpack_from("<I", data, at)
-    return at + int(offset)
+    """Return the position of the table or list to which a field points."""
+    position = _flatbuffer_field(data, table, number)
+    (offset,) = struct.unpack_from("<I", data, position)
+    return position + int(offset)

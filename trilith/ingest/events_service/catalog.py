@@ -71,13 +71,15 @@ class JobCatalog:
     ) -> pb.ItemsResponse:
         """Append catalog updates. Items that were withdrawn with `until_updated` become available again."""
         time_us = _call_time_us(request.event_ts_us, now_us)
-        if not (records := read_json_lines(request.json_lines)):
+        records = read_json_lines(request.json_lines)
+        if not records:
             return pb.ItemsResponse(event_ts_us=time_us)
         updates = self._items.to_updates(records)
         if self._stream is None:
             raise RecordsError(
                 "the job does not train on this service's streams; write catalog updates to its source"
             )
+
         rule = self._update_rule
         rows = updates.records
         if rule is not None and rule.reads_marks:
@@ -87,6 +89,7 @@ class JobCatalog:
                 "the job cannot tell these updates from examples; it needs a feature that does not describe "
                 "the item, no explode, and with negatives.draw, a feature that is an attribute of the item"
             )
+
         stamped = self._items.with_time(rows, time_us)
         changes = self._items.withdrawal_changes(stamped, time_us)
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
@@ -95,7 +98,9 @@ class JobCatalog:
             # This call is a retry, so its changes were already applied. Repeating them could undo a later call's
             # changes, because a caller can give both calls the same event_ts_us.
             changes = []
-        if not (delay := self._apply_ahead_of_training(changes)):
+
+        delay = self._apply_ahead_of_training(changes)
+        if not delay:
             self._applied.append(producer)
         warning = "; ".join(filter(None, (*updates.notes, delay)))
         return pb.ItemsResponse(items=len(records), warning=warning)

@@ -73,6 +73,7 @@ class EventsClient(CloseOnExit):
         self._settings = settings or SenderSettings()
         self._clock = clock or SystemClock()
         self._new_id = new_id
+
         self._address = EventsAddress(target, token, tls) if isinstance(target, str) else target
         self._channel = self._address.open_channel()
         self._stub = pb_grpc.EventsStub(self._channel)
@@ -93,9 +94,10 @@ class EventsClient(CloseOnExit):
         if isinstance(records, pa.RecordBatch):
             whole = fill_missing_times(to_storage_format(records), now_us)
             step = self._settings.max_batch
-            for at in range(0, whole.num_rows, step):
-                self._get_sender(stream).put([whole.slice(at, step)])
+            for begin in range(0, whole.num_rows, step):
+                self._get_sender(stream).put([whole.slice(begin, step)])
             return
+
         several = [records] if isinstance(records, Mapping) else records
         self._get_sender(stream).put(
             [_with_event_time(to_plain_record(record), now_us) for record in several]
@@ -127,6 +129,7 @@ class EventsClient(CloseOnExit):
         """Call a method that is safe to retry, for up to settings.timeout_s. Raises RecordsError or SinkError."""
         if self._is_closed:
             raise SinkError("the client is closed")
+
         end_s = self._clock.monotonic_s() + self._settings.timeout_s
         while True:
             try:
@@ -200,7 +203,8 @@ def _split_by_size(values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
     size = 0
     for value in values:
         part.append(value)
-        if (size := size + len(value) + 1) >= _REQUEST_BYTES:
+        size += len(value) + 1
+        if size >= _REQUEST_BYTES:
             yield part
             part = []
             size = 0

@@ -39,6 +39,8 @@ _LIMITS = EventsLimits()
 # The maximum size of an append request apart from its records.
 _FRAME_BYTES = 2_048
 _LONGEST_NAME = 200
+# Any number with this many digits fits into an int64.
+_MOST_DIGITS = 18
 _CLICK = "click"
 _ONCE = {
     "producer": "A unique name for the sender. Together with sequence, it makes retries safe.",
@@ -139,7 +141,8 @@ _Records = Annotated[
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
 _REPORTS: "msgspec.json.Decoder[_Reports]" = msgspec.json.Decoder(_Reports)
-_WITHDRAW, _RESTORE = msgspec.json.Decoder(WithdrawItems), msgspec.json.Decoder(RestoreItems)
+_WITHDRAW = msgspec.json.Decoder(WithdrawItems)
+_RESTORE = msgspec.json.Decoder(RestoreItems)
 _ITEM_ROUTES = {
     "UpdateItems": (
         "/v1/items",
@@ -184,6 +187,7 @@ def build_events_http_service(
                 "events from a browser or through a proxy could poison the model; add events.tokens"
             )
             raise HttpError("PERMISSION_DENIED", why)
+
         request = build_request()
         send = relay.append if method == "Append" else partial(relay.call, method)
         left_s = call.time_remaining()
@@ -203,7 +207,8 @@ def build_events_http_service(
         return Appended(response.records, response.is_repeated, response.warning)
 
     def change_items(method: str, call: HttpCall) -> ItemsChanged:
-        if not (time := call.parameters.get("event_ts_us", "0")).isdecimal() or len(time) > 18:
+        time = call.parameters.get("event_ts_us", "0")
+        if not time.isdecimal() or len(time) > _MOST_DIGITS:
             raise HttpError("INVALID_ARGUMENT", "event_ts_us must be a Unix time in microseconds")
         build_request = partial(_build_items_request, method, call.body, event_ts_us=int(time))
         response = forward(call, method, build_request)
@@ -280,14 +285,16 @@ def _insecure_port_reason(section: EventsServiceSection, host: str, tls: Tls | N
 
 
 def _build_append_request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
-    producer, sequence = (call.parameters.get(name, "") for name in _ONCE)
-    is_number = sequence.isdecimal() and len(sequence) < 19
+    producer = call.parameters.get("producer", "")
+    sequence = call.parameters.get("sequence", "")
+    is_number = sequence.isdecimal() and len(sequence) <= _MOST_DIGITS
     if (producer or sequence) and not (producer and is_number):
         why = "send producer (a name) and sequence (an integer from 1) together"
         raise HttpError("INVALID_ARGUMENT", why)
     if not all(name.isprintable() and len(name) <= _LONGEST_NAME for name in (stream, producer)):
         why = f"stream and producer names must have at most {_LONGEST_NAME} printable characters"
         raise HttpError("INVALID_ARGUMENT", why)
+
     request = pb.AppendRequest(
         stream=stream, producer=producer, sequence=int(sequence or 0), json_lines=lines
     )
@@ -316,6 +323,7 @@ def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:
         # Go, Java and .NET write "" and 0 for fields that are not set.
         feedback.action = feedback.action or _CLICK
         feedback.event_ts_us = feedback.event_ts_us or now_us
+
         if feedback.request_id == "":
             raise HttpError(
                 "INVALID_ARGUMENT", "`request_id` is empty; copy it from the prediction response"

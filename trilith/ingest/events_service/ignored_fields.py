@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.ingest.events_service.stream_rules import FieldRules, StreamRules
 
-_NAMED_FIELDS, _NAME_CHARS = 5, 40
+# A warning names at most this many fields, and shortens longer names.
+_NAMED_FIELDS = 5
+_NAME_CHARS = 40
 
 
 def ignored_field_warning(
@@ -34,9 +36,12 @@ def ignored_field_warning(
 
     json_lines: The records as they were sent, if in JSON. A column cannot tell a null from an omitted field.
     """
-    if rules is None or (fields := rules.fields) is None or stream != fields.stream:
+    if rules is None or rules.fields is None or stream != rules.fields.stream:
         return ""
-    checked = ~action_mask(records, () if rules.join is None else rules.join.other_actions)
+    fields = rules.fields
+    unchecked_actions = () if rules.join is None else rules.join.other_actions
+    checked = ~action_mask(records, unchecked_actions)
+
     warnings = [*_unknown_fields(records, fields, checked)]
     warnings += _empty_attributes(records, fields, json_lines)
     warnings += _events_without_user(records, fields, checked)
@@ -56,11 +61,13 @@ def _unknown_fields(records: pa.RecordBatch, rules: FieldRules, checked: Bool) -
     ]
     if not unknown:
         return
+
     names = ", ".join(
         f"{name!r}{suggest_name(name, rules.known - {TIME})}" for name in unknown[:_NAMED_FIELDS]
     )
     if len(unknown) > _NAMED_FIELDS:
         names += f" and {len(unknown) - _NAMED_FIELDS} more"
+
     text = f"the job ignores {names}; rename such a field, or add it to features or events.other_fields"
     events = rules.events
     if events and events.event is None and not missing_mask(records, events.user).all():
@@ -71,7 +78,8 @@ def _unknown_fields(records: pa.RecordBatch, rules: FieldRules, checked: Bool) -
 def _events_without_user(
     records: pa.RecordBatch, rules: FieldRules, checked: Bool
 ) -> Iterator[str]:
-    if (events := rules.events) is None or events.event is None or rules.updates is None:
+    events = rules.events
+    if events is None or events.event is None or rules.updates is None:
         return
     has_type = checked & ~missing_mask(records, events.event)
     if has_type.any() and (has_type & rules.updates.matches(records)).any():
@@ -84,19 +92,24 @@ def _events_without_user(
 def _empty_attributes(
     records: pa.RecordBatch, rules: FieldRules, json_lines: bytes
 ) -> Iterator[str]:
+    """Yield a warning if a catalog update seems to try to clear an attribute."""
     empty = {}
     for name in sorted(rules.attributes.intersection(records.schema.names)):
         rows = missing_mask(records, name)
         nulls = null_mask(records[name])
         explicit_null = rb'"%b"\s*:\s*null' % re.escape(name.encode())
-        if nulls.any() and not nulls.all() and not re.search(explicit_null, json_lines):
+        # Arrow also has a null if a record omits a field that other records have.
+        may_be_omitted = nulls.any() and not nulls.all()
+        if may_be_omitted and not re.search(explicit_null, json_lines):
             rows = rows & ~nulls
         if rows.any():
             empty[name] = rows
     if not empty or rules.updates is None:
         return
+
     is_update = rules.updates.matches(records)
-    if names := [repr(name) for name, rows in empty.items() if np.any(rows & is_update)]:
+    names = [repr(name) for name, rows in empty.items() if np.any(rows & is_update)]
+    if names:
         yield (
             f"a null or empty {', '.join(names[:_NAMED_FIELDS])} leaves the stored value unchanged; to clear "
             "an attribute, send null to POST /v1/items"

@@ -59,17 +59,26 @@ class ItemRecords:
             raise RecordsError(
                 "this model recommends no items; use the model kind recommender, or set serve.recommend"
             )
-        [self._item] = (f for f in spec.fid_features if f.name == spec.recommended)
-        features = (self._item, *(f for f in spec.features if f.attribute_of == spec.recommended))
+
+        [self._item] = (
+            feature for feature in spec.fid_features if feature.name == spec.recommended
+        )
+        attributes = [
+            feature for feature in spec.features if feature.attribute_of == spec.recommended
+        ]
+        features = (self._item, *attributes)
         spec = spec.restricted_to(features)
         self.column, *self.attributes = spec.columns
         self._catalog_rule = examples.unskipped_rule
         self._all_columns = examples.features.columns
+
+        # The columns from which each computed attribute is computed, apart from the item's ID.
         self._computed_inputs = {
             column.name: {*column.of} - {self.column}
             for column in spec.computed
-            if any(column.name in feature.columns for feature in features[1:])
+            if any(column.name in feature.columns for feature in attributes)
         }
+
         # Only training runs text encoders.
         spec = replace(spec, features=tuple(f for f in features if not f.dependencies))
         self._examples = replace(examples, features=spec)
@@ -82,7 +91,9 @@ class ItemRecords:
             fids = self._item.extract(rows, {}).fids
         except FeatureError as error:
             raise RecordsError(str(error)) from error
-        if invalid := [*rows.rejections, *np.flatnonzero(is_anonymous(fids))]:
+
+        invalid = [*rows.rejections, *np.flatnonzero(is_anonymous(fids))]
+        if invalid:
             raise RecordsError(
                 f"{self.column} is {items[invalid[0]]!r:.50} at index {invalid[0]}; send an item's ID"
             )
@@ -91,20 +102,18 @@ class ItemRecords:
     def to_updates(self, records: Sequence[Mapping[str, Any]]) -> ItemUpdates:
         """Convert records with an item and some attributes to catalog updates. None and "" clear an attribute."""
         known = [self.column, *self.attributes]
-        if parents := {name[:at] for name in known for at, c in enumerate(name) if c == "."}:
+        parents = {name[:dot] for name in known for dot in range(len(name)) if name[dot] == "."}
+        if parents:
             records = [dict(_flatten(record, parents.difference(known))) for record in records]
         names = set[str]().union(*records)
-        if (unknown := min(names.difference(known), default=None)) is not None:
-            nearest = difflib.get_close_matches(unknown, known, 1)
-            hint = f", did you mean {nearest[0]!r}?" if nearest else "."
-            raise RecordsError(
-                f"items have no field {unknown!r:.50}{hint} Send only: {', '.join(known)}"
-            )
+        _reject_unknown_fields(names, known)
+
         items = self.identities([record.get(self.column) for record in records])
         values = {name: [record.get(name) for record in records] for name in known if name in names}
         batch = pa.RecordBatch.from_pydict(
             {name: values_to_column(name, column) for name, column in values.items()}
         )
+
         try:
             columns = self._select_columns(batch)
             computed, _ = self._examples.features.with_computed_columns(columns)
@@ -117,9 +126,10 @@ class ItemRecords:
             raise RecordsError(
                 f"item {item!r:.50}: {bad_rows[0].reason} (found {bad_rows[0].value})"
             )
+
         rows = self._input_rows(computed)
         if self._examples.availability is not None:
-            self._examples.availability.read(rows)
+            self._examples.availability.read(rows)  # adds its warnings to rows.notes
         if any(cleared):
             batch = batch.append_column(CLEARED, pa.array(map("\t".join, cleared), pa.string()))
         return ItemUpdates(batch, items, rows.notes)
@@ -136,9 +146,13 @@ class ItemRecords:
             results = computed[name].to_pylist()
             for record, result, names in zip(records, results, cleared, strict=True):
                 omitted = inputs.difference(record)
-                if not omitted and _is_empty(result):
-                    names.append(name)
-                elif omitted and (omitted != inputs or not (_is_empty(result) or result == [])):
+                if not omitted:
+                    if _is_empty(result):
+                        names.append(name)
+                    continue
+
+                is_left_unchanged = omitted == inputs and (_is_empty(result) or result == [])
+                if not is_left_unchanged:
                     raise RecordsError(
                         f"item {record[self.column]!r:.50}: {name} would be computed without "
                         f"{', '.join(sorted(omitted))}; send all its inputs, or send none and make "
@@ -165,20 +179,25 @@ class ItemRecords:
         rule = self._catalog_rule
         if not (rule and isinstance(time, EventTimeSpec) and "%" in time.format):
             return records
-        place = records.schema.get_field_index(time.column)
-        if place < 0 or not (is_update := rule.matches(records)).any():
+        index = records.schema.get_field_index(time.column)
+        if index < 0:
             return records
-        given = records.column(place).to_pylist()
-        if not all(isinstance(value, str | int | None) for value in given):
+        is_update = rule.matches(records)
+        if not is_update.any():
             return records
-        texts = [None if value is None else str(value) for value in given]
+
+        values = records.column(index).to_pylist()
+        if not all(isinstance(value, str | int | None) for value in values):
+            return records
+        texts = [None if value is None else str(value) for value in values]
+
         arrivals_us, is_known = event_times(records, now_us + MAX_SKEW_US)
         zone = ZoneInfo(time.zone) if time.zone else UTC
         for row in np.flatnonzero(is_update & is_known & (arrivals_us > 0)).tolist():
             arrival = datetime.fromtimestamp(arrivals_us[row] // 1_000_000, zone)
             if texts[row] == arrival.strftime(time.format):
                 texts[row] = _exact_time(int(arrivals_us[row]))
-        return records.set_column(place, time.column, pa.array(texts, pa.string()))
+        return records.set_column(index, time.column, pa.array(texts, pa.string()))
 
     def read_appended(
         self, records: pa.RecordBatch, rule: UpdateRule, now_us: int
@@ -190,13 +209,16 @@ class ItemRecords:
             mask &= self._catalog_rule.matches(records)  # outside events then change nothing
         if not mask.any():
             return [], ""
+
         try:
             columns = self._select_columns(filter_rows(records, mask))
             bad = self._examples.assemble_updates(columns, np.zeros(mask.sum(), np.int64)).bad_rows
-            mask[np.flatnonzero(mask)[[bad_row.row for bad_row in bad]]] = False
+            update_rows = np.flatnonzero(mask)
+            mask[update_rows[[bad_row.row for bad_row in bad]]] = False
             changes = self.withdrawal_changes(filter_rows(records, mask), now_us)
         except TrilithError as error:
             return [], f"the job cannot apply these catalog updates: {error}"
+
         if not bad:
             return changes, ""
         return changes, (
@@ -205,12 +227,14 @@ class ItemRecords:
         )
 
     def withdrawal_changes(self, updates: pa.RecordBatch, now_us: int) -> list[WithdrawalChange]:
-        """Return the withdrawals that valid updates end by their arrival, and begin or end by `available`.
+        """Return the changes that valid catalog updates make to the list of withdrawn items.
 
-        The latter need event times, because servers must be able to tell whether the model has a later value.
+        An update lists its item again, and its `available` column may withdraw or restore the item. That column
+        needs event times, because servers must be able to tell whether the model has a later value.
         """
         if not updates.num_rows or self._catalog_rule is None:
             return []
+
         availability = self._examples.availability
         time = self._examples.event_time
         if isinstance(time, EventTimeSpec):
@@ -219,12 +243,15 @@ class ItemRecords:
             columns = self._select_columns(updates)
         rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
         items = fids_to_values(self._item.extract(rows, {}).fids)
+
         relisted = Cause.UNLISTED.keys(items[self._catalog_rule.matches(updates)])
         changes = [WithdrawalChange(relisted, False, now_us, only_reverses=True)]
+
         if availability is not None and isinstance(time, EventTimeSpec):
             times_us = EventTimeSpec(time.column).extract(rows)
             is_stated, is_unavailable = availability.read(rows)
-            if (cleared := read_cleared(rows, [availability.feature])) is not None:
+            cleared = read_cleared(rows, [availability.feature])
+            if cleared is not None:
                 is_stated |= cleared[availability.feature.name].astype(np.bool_)
             is_stated[[*rows.rejections]] = False
             # Training may reject a time in the future, which would keep the item available for good.
@@ -236,13 +263,24 @@ class ItemRecords:
     def _select_columns(self, records: pa.RecordBatch, *more: str) -> pa.RecordBatch:
         """Return the columns of all features as a source reads them, with nulls for those that are absent."""
         names = [*dict.fromkeys([*self._all_columns, CLEARED, *more])]
-        for name in (name for name in names if find_column(records.schema, name) is None):
-            records = records.append_column(name, pa.nulls(records.num_rows))
+        for name in names:
+            if find_column(records.schema, name) is None:
+                records = records.append_column(name, pa.nulls(records.num_rows))
         return MemorySource(pa.Table.from_batches([records]), names).select_columns(records)
 
     def _input_rows(self, columns: pa.RecordBatch) -> InputRows:
         times_us = np.zeros(columns.num_rows, np.int64)
         return InputRows(columns, times_us, self._examples.features.missing)
+
+
+def _reject_unknown_fields(names: set[str], known: Sequence[str]) -> None:
+    unknown = min(names.difference(known), default=None)
+    if unknown is not None:
+        nearest = difflib.get_close_matches(unknown, known, 1)
+        hint = f", did you mean {nearest[0]!r}?" if nearest else "."
+        raise RecordsError(
+            f"items have no field {unknown!r:.50}{hint} Send only: {', '.join(known)}"
+        )
 
 
 def _exact_time(time_us: int) -> str:
@@ -256,7 +294,8 @@ def _flatten(
 ) -> Iterator[tuple[str, Any]]:
     """Yield a record's fields, with the members of the objects `parents` under their dotted names."""
     for key, value in record.items():
-        if (name := f"{prefix}{key}") in parents and isinstance(value, dict):
+        name = f"{prefix}{key}"
+        if name in parents and isinstance(value, dict):
             yield from _flatten(value, parents, f"{name}.")
         else:
             yield name, value

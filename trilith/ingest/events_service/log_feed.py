@@ -20,7 +20,8 @@ logger = logging.getLogger(__name__)
 
 # The duration of one Read call. The next call resumes where it ended.
 _CALL_S = 60.0
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+_FIRST_PAUSE_S = 0.02
+_LONGEST_PAUSE_S = 1.0
 # The queue limit. While the queue is full, the service sends no more.
 _MOST_WAITING = 16
 

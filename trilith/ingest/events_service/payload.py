@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 _MOST_OBJECTS = 1_000_000
 # Sparse records expand to one cell per record and field. To keep a few bytes from expanding to gigabytes, a
 # request may have a fixed number of cells, or a multiple of the values that it sent.
-_CELLS, _CELLS_A_VALUE = 1_000_000, 100
+_CELLS = 1_000_000
+_CELLS_A_VALUE = 100
 
 _REJECTIONS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 _ARROW_ERRORS = (pa.ArrowException, struct.error, OSError, ValueError, TypeError)
@@ -76,6 +77,7 @@ def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
                 f"{len(objects):,} records have {len(names):,} different fields, most of them missing "
                 "in most records; append records with different fields separately"
             )
+
         return pa.RecordBatch.from_pydict(
             {
                 name: _build_column(name, values)
@@ -122,17 +124,19 @@ def read_json_lines(data: bytes) -> list[dict[str, Any]]:
         check_container_count(data)
     except ValueError as error:
         raise RecordsError(f"json_lines: {error}") from error
+
     try:
         return _OBJECTS.decode_lines(data)
     except _REJECTIONS:
-        found = []
+        # Decode line by line, to accept NaN and to name an invalid line.
+        objects = []
         for number, line in enumerate(data.split(b"\n"), start=1):
             if line.strip():
                 value = _decode_json_line(line)
                 if isinstance(value, str):
                     raise RecordsError(f"json_lines, line {number}: {value}") from None
-                found.append(value)
-        return found
+                objects.append(value)
+        return objects
 
 
 def _decode_json_line(line: bytes) -> dict[str, Any] | str:

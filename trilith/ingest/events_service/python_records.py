@@ -32,17 +32,18 @@ def to_plain_record(record: Any) -> dict[str, Any]:
         )
     if not record:
         raise RecordsError("a record has no fields; send a mapping with at least one field")
-    found = {}
+
+    plain = {}
     for name, value in record.items():
         kind = type(value)
         is_plain = kind is int or kind is float or (kind is str and value.isascii())
         if is_plain and type(name) is str and name.isascii():
-            found[name] = value
+            plain[name] = value
             continue
         try:
             # NaT of pandas is a datetime that does not equal itself.
             is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value
-            found[_validate_string(name)] = (
+            plain[_validate_string(name)] = (
                 timestamp_us(value) if is_time else _to_plain_value(value)
             )
         except (TypeError, UnicodeError, RecursionError) as error:
@@ -50,7 +51,7 @@ def to_plain_record(record: Any) -> dict[str, Any]:
                 f"field {name!r} holds {type(value).__name__}: {error}; send strings, numbers, "
                 "booleans, dates, lists or mappings of these"
             ) from error
-    return found
+    return plain
 
 
 def values_to_column(name: str, values: list[Any]) -> ArrowArray:
@@ -80,5 +81,5 @@ def _validate_string(value: object) -> str:
     if not isinstance(value, str):
         raise TypeError("field names must be strings")
     if not value.isascii():
-        value.encode()
+        value.encode()  # raises UnicodeError for a lone surrogate
     return value

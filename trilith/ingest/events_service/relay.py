@@ -69,6 +69,7 @@ def publish_address(section: EventsServiceSection, address: str) -> None:
         # The service listens on all addresses. Other containers cannot resolve this host's name.
         with suppress(OSError, UnicodeError):
             address = join_host_port(socket.gethostbyname(host_of(address)), int(port))
+
     new = section.folder / f"{ADDRESS_FILE}.new"
     try:
         section.folder.mkdir(parents=True, exist_ok=True)
@@ -119,12 +120,14 @@ class EventsRelay:
         if request.producer:
             response = self.call("Append", request, timeout_s, token)
             return response
+
         try:
             producer, sequence = self._producers.pop()
         except IndexError:
             producer = uuid.uuid4().hex
             sequence = 0
-        request.producer, request.sequence = producer, sequence + 1
+        request.producer = producer
+        request.sequence = sequence + 1
         try:
             response = self.call("Append", request, timeout_s, token)
             response.is_repeated = False  # any retry was the relay's, not the caller's
@@ -156,13 +159,14 @@ class EventsRelay:
         if isinstance(request, _ITEM_CALLS) and request.ByteSize() and not request.event_ts_us:
             empty = pb.UpdateItemsRequest()
             request.event_ts_us = self.call("UpdateItems", empty, timeout_s, None).event_ts_us
-        way = self._connection or self._find_connection()
+
+        connection = self._connection or self._find_connection()
         why = ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
-            metadata = way.address.metadata if token is None else bearer_metadata(token)
+            metadata = connection.address.metadata if token is None else bearer_metadata(token)
             wait_s = _AGAIN_S
             try:
-                response = getattr(way.stub, method)(
+                response = getattr(connection.stub, method)(
                     request, timeout=min(left_s, _TRY_S), metadata=metadata
                 )
             except ValueError:  # gRPC raises this if another thread has closed the channel
@@ -170,23 +174,26 @@ class EventsRelay:
             except grpc.RpcError as error:
                 call: Any = error
                 wait_s = max(wait_s, retry_delay_s(call))
+                # The timeout of the last attempt must not hide the cause.
                 if not why or call.code() != grpc.StatusCode.DEADLINE_EXCEEDED:
-                    why = failure_reason(
-                        call
-                    )  # the timeout of the last attempt must not hide the cause
+                    why = failure_reason(call)
                 # Pass backpressure on to callers immediately. The job's own records wait.
-                is_ours = token is None and retry_delay_s(call) > 0 and call.code() not in FINAL
-                if call.code() not in _AWAY and not is_ours:
+                waits_out_backpressure = (
+                    token is None and retry_delay_s(call) > 0 and call.code() not in FINAL
+                )
+                if call.code() not in _AWAY and not waits_out_backpressure:
                     raise RelayError(
                         call.code().name, call.details() or "", retry_delay_s(call) or None
                     ) from error
             else:
                 return response
+
             self._closed.wait(wait_s)
-            way = self._find_connection()
+            connection = self._find_connection()
+
         raise RelayError(
             "UNAVAILABLE",
-            f"the events service at {way.address.target} did not confirm the request within "
+            f"the events service at {connection.address.target} did not confirm the request within "
             f"{timeout_s:.3g} s, but may have applied it: {why or 'the server is stopping'}",
         )
 
@@ -194,13 +201,17 @@ class EventsRelay:
         section = self._section
         target = self._target or published_address(section.folder) or section.listen
         with self._connect_lock:
-            way = self._connection
-            if way is None or (way.address.target != target and not self._closed.is_set()):
+            connection = self._connection
+            if connection is None or (
+                connection.address.target != target and not self._closed.is_set()
+            ):
                 address = EventsAddress(
                     target, pick_internal_token(section.tokens), internal_client_tls(section.tls)
                 )
                 channel = address.open_channel()
-                if way is not None:
-                    way.channel.close()
-                way = self._connection = _Connection(address, channel, pb_grpc.EventsStub(channel))
-            return way
+                if connection is not None:
+                    connection.channel.close()
+                connection = self._connection = _Connection(
+                    address, channel, pb_grpc.EventsStub(channel)
+                )
+            return connection

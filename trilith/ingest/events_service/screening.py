@@ -70,6 +70,7 @@ def unread_stream_warning(
         raise RecordsError(f"{rules.unjoined.reason}; {_IF_INTENDED}")
     if stream in rules.misplaced:
         raise RecordsError(f"{rules.misplaced[stream]}; {_IF_INTENDED}")
+
     # An existing stream may have readers that the job file does not list.
     intended = (
         None if (folder / stream).exists() else _guess_intended_stream(stream, records, rules)
@@ -77,6 +78,7 @@ def unread_stream_warning(
     problem = f"the job does not train on stream {stream!r}"
     if intended is not None:
         raise RecordsError(f"{problem}; send these records to {intended!r}, or, {_IF_INTENDED}")
+
     has_actions = rules.join is None and {REQUEST, ACTION} <= {*records.schema.names}
     fix = "; feedback needs serve.impressions and join" if has_actions else ""
     return f"the records are stored, but {problem}{fix}; {_IF_INTENDED}"
@@ -84,13 +86,14 @@ def unread_stream_warning(
 
 def are_only_actions(stream: str, records: pa.RecordBatch, rules: StreamRules | None) -> bool:
     """Return whether records are only actions on responses, and so neither impressions nor catalog updates."""
-    if rules is None or stream != ("actions" if rules.join is None else rules.join.actions):
+    if rules is None:
         return False
-    has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
-    return not (
-        has_others
-        or _catalog_update_mask(records, rules.updates, missing_mask(records, REQUEST)).any()
-    )
+    actions_stream = "actions" if rules.join is None else rules.join.actions
+    if stream != actions_stream:
+        return False
+    if not set(records.schema.names) <= {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}:
+        return False
+    return not _catalog_update_mask(records, rules.updates, missing_mask(records, REQUEST)).any()
 
 
 def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
@@ -99,6 +102,7 @@ def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRu
     similar = difflib.get_close_matches(normalize_field_name(stream), known, 1, _SIMILAR)
     if similar:
         return known[similar[0]]
+
     names = {*records.schema.names}
     source = rules.source
     if rules.join is not None:
@@ -112,17 +116,20 @@ def find_unusable_records(
     stream: str, records: pa.RecordBatch, rules: StreamRules | None, now_us: int
 ) -> list[UnusableRecords]:
     """Find the records that the job cannot train on, grouped by reason. `rules` is None without a job."""
-    source, join = (None, None) if rules is None else (rules.source, rules.join)
+    source = None if rules is None else rules.source
+    join = None if rules is None else rules.join
     rule = None if rules is None else rules.updates
+
     if join is not None and stream == join.actions:
-        found = _screen_actions(records, join, now_us, rule)
+        problems = _screen_actions(records, join, now_us, rule)
     elif join is not None and stream == join.impressions:
-        found = _screen_join_fields(records, join, now_us, np.ones(records.num_rows, np.bool_))
+        every_row = np.ones(records.num_rows, np.bool_)
+        problems = _screen_join_fields(records, join, now_us, every_row, needs_request=every_row)
     elif source is not None and stream == source.stream:
-        found = _screen_source_records(records, source, rule)
+        problems = _screen_source_records(records, source, rule)
     else:
-        found = _screen_time_units(records)
-    return [problem for problem in found if problem.rows.any()]
+        problems = _screen_time_units(records)
+    return [problem for problem in problems if problem.rows.any()]
 
 
 def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
@@ -147,22 +154,25 @@ def _screen_source_records(
     names = records.schema.names
     yield from _screen_typos(records, rules.columns)
     yield from screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
+
     if rules.required:
         missing = np.logical_and.reduce([missing_mask(records, name) for name in rules.required])
         missing &= ~_catalog_update_mask(records, updates, missing)
-        reason = (
-            f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
-            f"found the fields {_format_field_names(records)}. Send the records themselves, not an object that wraps them"
-        )
-        has_column = any(name in names for name in rules.required)
-        yield UnusableRecords(
-            missing, reason.partition(";")[0] if has_column else reason, is_quarantined=True
-        )
+        reason = f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record"
+        if not any(name in names for name in rules.required):
+            reason += (
+                f"; found the fields {_format_field_names(records)}. "
+                "Send the records themselves, not an object that wraps them"
+            )
+        yield UnusableRecords(missing, reason, is_quarantined=True)
+
     has_features = any(_column_for_field(records, name) for name in rules.features)
-    if rules.features and not has_features and {*names} - rules.columns - {TIME}:
+    unread_fields = set(names) - rules.columns - {TIME}
+    if rules.features and not has_features and unread_fields:
         wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
         reason = f"no field is a feature of the job; found {_format_field_names(records)}, but the features read {wanted}"
         yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
+
     if rules.event_time is not None:
         yield from _screen_event_times(records, rules.event_time)
 
@@ -174,19 +184,26 @@ def screen_event_types(
     if label is None or label.event is None or not among.any():
         return
     for name in label.columns:
-        if (holder := _column_for_field(records, name)) is None:
+        holder = _column_for_field(records, name)
+        if holder is None:
             records = records.append_column(name, pa.nulls(records.num_rows))
         elif holder != name:
             return  # only a source can read a member such as "user.id"
-    label.extract(rows := InputRows(records, np.empty(0, np.int64)))
-    rejected = [at for at, rejection in rows.rejections.items() if rejection.column == label.event]
+
+    rows = InputRows(records, np.empty(0, np.int64))
+    label.extract(rows)
+    rejected = [
+        row for row, rejection in rows.rejections.items() if rejection.column == label.event
+    ]
     unknown = among & np.isin(np.arange(records.num_rows), rejected)
+
     types = [name for name, _ in label.weights]
     reason = f"{label.event} is missing or unknown; send one of: {', '.join(types)}, or add the type to model.weights"
-    if given := _format_first_value(
+    example = _format_first_value(
         records, label.event, unknown & ~missing_mask(records, label.event)
-    ):
-        reason = f"found {given!r}{suggest_name(given, types)}: {reason}"
+    )
+    if example:
+        reason = f"found {example!r}{suggest_name(example, types)}: {reason}"
     yield UnusableRecords(unknown, reason, is_quarantined=True)
 
 
@@ -198,12 +215,14 @@ def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterato
                 everything, f"the event time {spec.column!r} is missing", is_quarantined=True
             )
         return
+
     rows = InputRows(records, np.empty(0, np.int64))
     try:
         times_us = spec.extract(rows)
     except FeatureError as error:
         yield UnusableRecords(everything, str(error), is_quarantined=True)
         return
+
     if (spec.column, spec.format) == (TIME, "us"):
         yield from _screen_time_units(records)
     elif spec.format in ("ms", "us", "ns"):
@@ -211,6 +230,7 @@ def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterato
         value = _format_first_value(records, spec.column, wrong)
         reason = f"{spec.column} is {value}, which is in 1970 with event_time.unit {spec.format}; send it in that unit"
         yield UnusableRecords(wrong, reason)
+
     if rows.rejections:
         unreadable = np.zeros(records.num_rows, np.bool_)
         unreadable[list(rows.rejections)] = True
@@ -223,28 +243,27 @@ def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterato
 
 
 def _screen_join_fields(
-    records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool
+    records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool, needs_request: Bool
 ) -> Iterator[UnusableRecords]:
-    """Check the request IDs and event times of the impressions or actions selected by the mask `joined`."""
+    """Check the event times of the records in the mask `joined`, and the request IDs of those in `needs_request`."""
     yield from _screen_time_units(records)
-    found = [*_screen_typos(records, (REQUEST, ITEM, TIME))]
+    for typo in _screen_typos(records, (REQUEST, ITEM, TIME)):
+        yield typo._replace(rows=typo.rows & joined)
+
     reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_format_field_names(records)}"
-    found.append(UnusableRecords(missing_mask(records, REQUEST), reason))
+    yield UnusableRecords(needs_request & missing_mask(records, REQUEST), reason)
+
+    def bad_times(rows: Bool, problem: str) -> UnusableRecords:
+        rows = rows & joined
+        return UnusableRecords(rows, f"{TIME} {_format_first_value(records, TIME, rows)} {problem}")
+
     times_us, is_number = event_times(records, AFTER_ALL)
-    for rows, problem in (
-        (~is_number, "is not a number; send microseconds since the Unix epoch"),
-        (is_number & (times_us == 0), "is not a time; omit it, or send null"),
-        (
-            is_number & (times_us > now_us + rules.max_ahead_us),
-            "is more than join.max_ahead in the future; correct the sender's clock, or omit the time",
-        ),
-    ):
-        found.append(
-            UnusableRecords(
-                rows, f"{TIME} {_format_first_value(records, TIME, rows & joined)} {problem}"
-            )
-        )
-    yield from (problem._replace(rows=problem.rows & joined) for problem in found)
+    yield bad_times(~is_number, "is not a number; send microseconds since the Unix epoch")
+    yield bad_times(is_number & (times_us == 0), "is not a time; omit it, or send null")
+    yield bad_times(
+        is_number & (times_us > now_us + rules.max_ahead_us),
+        "is more than join.max_ahead in the future; correct the sender's clock, or omit the time",
+    )
 
 
 def _screen_actions(
@@ -258,33 +277,34 @@ def _screen_actions(
     if rules.events is not None:
         rest = joined & ~is_update & lacks_request
         yield from _screen_outside_events(records, rules.events, rest)
-    for problem in _screen_join_fields(records, rules, now_us, joined):
-        # A catalog update needs no request ID, but a valid time.
-        yield (
-            problem._replace(rows=problem.rows & ~is_update)
-            if problem.reason.startswith(REQUEST)
-            else problem
-        )
+
+    # A catalog update needs no request ID, but a valid time.
+    yield from _screen_join_fields(
+        records, rules, now_us, joined, needs_request=joined & ~is_update
+    )
     yield from screen_event_types(records, rules.events, joined & is_update)
     joined = joined & ~is_update
     missing = missing & ~is_update
+
     yield from _screen_typos(records, (ACTION, VALUE))
     unknown = joined & ~action_mask(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
-    given = _format_first_value(records, ACTION, unknown & ~missing)
-    hint = suggest_name(given, rules.label_actions) if len(rules.label_actions) > 1 else ""
+    action = _format_first_value(records, ACTION, unknown & ~missing)
+    hint = suggest_name(action, rules.label_actions) if len(rules.label_actions) > 1 else ""
     reason = (
-        f"no label in join.labels counts the action {given!r}; send one of: "
+        f"no label in join.labels counts the action {action!r}; send one of: "
         f"{names}{hint}, or add it to events.other_actions to store it without training on it"
     )
     yield UnusableRecords(unknown & ~missing, reason)
+
     if VALUE in records.schema.names:
         values = parse_numbers(records[VALUE])
         rows = joined & ~values.missing_mask & ~np.isfinite(values.values)
         yield UnusableRecords(
             rows, f"{VALUE} {_format_first_value(records, VALUE, rows)} is not a finite number"
         )
+
     reports = joined & action_mask(records, {REPORT} - rules.label_actions)
     if reports.any():
         has_lists = ITEMS in records.schema.names and is_list(records[ITEMS].type)
@@ -304,8 +324,10 @@ def _screen_outside_events(
     has_action = ~missing_mask(records, ACTION)
     lacks_item = missing_mask(records, events.column)
     otherwise = f"Feedback on a recommendation needs its {REQUEST} instead"
+
     reason = f"an event or catalog update needs {events.column!r}; found the fields {_format_field_names(records)}"
     yield UnusableRecords(among & lacks_item & (has_user | ~has_action), f"{reason}. {otherwise}")
+
     remedy = (
         f"leave it out, or set model.event: {ACTION} and model.weights"
         if events.event is None
@@ -354,8 +376,11 @@ def _screen_typos(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[
 
 def _column_for_field(records: pa.RecordBatch, name: str) -> str | None:
     """Return the column that holds a field: its own, or for "user.id" the column "user"."""
-    names = (name[:end] for end in range(len(name), 0, -1) if name[end : end + 1] in ("", "."))
-    return next((name for name in names if name in records.schema.names), None)
+    while name:
+        if name in records.schema.names:
+            return name
+        name = name.rpartition(".")[0]
+    return None
 
 
 def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
@@ -364,17 +389,17 @@ def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
         return np.ones(records.num_rows, np.bool_)
     column = to_simplest_type(records[holder])
     is_text = pt.is_string(column.type) or pt.is_large_string(column.type)
-    return (
-        null_mask(column) | empty_text_mask(as_strings(column)[0]) if is_text else null_mask(column)
-    )
+    if is_text:
+        return null_mask(column) | empty_text_mask(as_strings(column)[0])
+    return null_mask(column)
 
 
 def action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
     if not actions or ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
         return np.zeros(records.num_rows, np.bool_)
     names: Any = as_strings(records[ACTION])[0]
-    found: Any = pc.is_in(names, pa.array([*actions], names.type))
-    rows: Bool = found.to_numpy(zero_copy_only=False)
+    is_listed: Any = pc.is_in(names, pa.array([*actions], names.type))
+    rows: Bool = is_listed.to_numpy(zero_copy_only=False)
     return rows
 
 

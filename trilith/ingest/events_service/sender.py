@@ -36,12 +36,14 @@ _MOST_WARNINGS = 100
 _TOO_LARGE = "larger than max"
 # The timeout of one attempt. A slower server is presumed gone, and a new connection may work.
 _ATTEMPT_S = 10.0
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+_FIRST_PAUSE_S = 0.02
+_LONGEST_PAUSE_S = 1.0
 # The maximum size of a request, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 # A request costs milliseconds of CPU time on both sides, however few records it has. After sending single
 # records, the sender therefore gathers more for this long per record sent, up to a limit (docs/design/joiner.md#throughput).
-_GATHER_PER_RECORD_S, _LONGEST_GATHER_S = 0.02, 0.1
+_GATHER_PER_RECORD_S = 0.02
+_LONGEST_GATHER_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,7 @@ class Sender:
         self._new_id = new_id
         self._producer = new_id()
         self._sequence = 0
+
         self._changed = threading.Condition()
         self._queue: deque[Item] = deque()
         self._queued_count = self._done_count = self._lost_count = 0
@@ -96,6 +99,7 @@ class Sender:
         self._stopped = threading.Event()
         # Set if the queued records must be sent without gathering more.
         self._is_urgent = threading.Event()
+
         self._thread = threading.Thread(target=self._run, name=f"append {stream}", daemon=True)
         self._thread.start()
 
@@ -117,6 +121,7 @@ class Sender:
                     "the send queue stayed full until the timeout; check that the events service is "
                     "keeping up",
                 )
+
             self._queue.extend(items)
             self._queued_count += count
             if len(self._queue) >= self._settings.max_batch or not self._has_capacity():
@@ -164,16 +169,20 @@ class Sender:
                 is_drained = not self._queue
                 if is_drained and not self._stopped.is_set():
                     self._is_urgent.clear()
+
             try:
                 lost, why = self._send_items(items)
             except Exception as error:
                 logger.exception("records for stream %s were lost", self._stream)
-                lost, why = sum(map(_record_count, items)), f"{type(error).__name__}: {error}"
+                lost = sum(map(_record_count, items))
+                why = f"{type(error).__name__}: {error}"
+
             with self._changed:
                 self._done_count += sum(map(_record_count, items))
                 self._lost_count += lost
                 self._failure_reason = why or self._failure_reason
                 self._changed.notify_all()
+
             if is_drained and items and isinstance(items[0], dict):
                 self._is_urgent.wait(min(len(items) * _GATHER_PER_RECORD_S, _LONGEST_GATHER_S))
 
@@ -182,15 +191,16 @@ class Sender:
         items = [self._queue.popleft()] if self._queue else []
         count = sum(map(_record_count, items))
         size_bytes = sum(map(_item_bytes, items))
-        while self._queue and _can_batch_together(items[0], following := self._queue[0]):
-            count = count + _record_count(following)
-            size_bytes = size_bytes + _item_bytes(following)
+        while self._queue and _can_batch_together(items[0], self._queue[0]):
+            count += _record_count(self._queue[0])
+            size_bytes += _item_bytes(self._queue[0])
             if count > self._settings.max_batch or size_bytes > _MOST_BYTES // 2:
                 break
             items.append(self._queue.popleft())
         return items
 
     def _send_items(self, items: Sequence[Item]) -> tuple[int, str]:
+        """Send the items, and return how many records were lost, and why."""
         if not items:
             return 0, ""
         batches = [item for item in items if isinstance(item, pa.RecordBatch)]
@@ -202,6 +212,7 @@ class Sender:
             )
         except RecordsError as error:
             return len(items), str(error)
+
         lost = 0
         why = ""
         for part in split_batch(records, _MOST_BYTES):
@@ -214,6 +225,7 @@ class Sender:
                     self._warnings.add(outcome.warning)
                     logger.warning("stream %s: %s", self._stream, outcome.warning)
                 continue
+
             self._producer = self._new_id()
             self._sequence = 0
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
@@ -234,28 +246,32 @@ class Sender:
             # A request mixes the records of many calls, so an unusable one must not fail the others.
             on_unusable=pb.AppendRequest.SKIP,
         )
-        attention = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
-        bound_s = _FIRST_PAUSE_S
-        before = None
+
+        stopwatch = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
+        backoff_s = _FIRST_PAUSE_S
+        last_reason = None
         is_first = True
         while not self._stopped.is_set():
-            left_s = self._settings.timeout_s - attention.elapsed_s()
+            left_s = self._settings.timeout_s - stopwatch.elapsed_s()
             try:
                 return self._send(request, min(max(left_s, 0.0), _ATTEMPT_S))
             except grpc.RpcError as error:
-                left_s = self._settings.timeout_s - attention.elapsed_s()
+                left_s = self._settings.timeout_s - stopwatch.elapsed_s()
                 call: Any = error
                 reason = failure_reason(call)
-                if before is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    reason = before  # the last attempt may have been too short to find the cause
-                before = reason
+                if last_reason is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    reason = (
+                        last_reason  # the last attempt may have been too short to find the cause
+                    )
+                last_reason = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
                     return _Failure(reason, is_rejection=is_first)
+
                 is_first = False
-                pause_s = max(retry_delay_s(call), random.SystemRandom().uniform(0, bound_s))
+                pause_s = max(retry_delay_s(call), random.SystemRandom().uniform(0, backoff_s))
                 if pause_s >= left_s:
                     return _Failure(f"{reason}; retried for {self._settings.timeout_s:g} s")
-                bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
+                backoff_s = min(2 * backoff_s, _LONGEST_PAUSE_S)
                 self._stopped.wait(pause_s)
             except ValueError:  # the channel was closed
                 break

@@ -28,7 +28,8 @@ logger = logging.getLogger(__name__)
 # How long a live read waits for a log's records before it lets the caller go on to other partitions.
 _TIMEOUT_S = 1.0
 # _CALL_TIMEOUT_S limits a single RPC. _AWAY_S is how long to wait for an unreachable service before raising an error.
-_CALL_TIMEOUT_S, _AWAY_S = 5.0, 60.0
+_CALL_TIMEOUT_S = 5.0
+_AWAY_S = 60.0
 
 
 class ServedLogSource(EventLogSource):

@@ -51,9 +51,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The retry delays for a busy server and for a full disk.
-_BUSY_S, _FULL_S = 0.05, 1.0
+_BUSY_S = 0.05
+_FULL_S = 1.0
 # The maximum duration of a Read call, and how long before its deadline the call ends.
-_LONGEST_READ_S, _LAST_S = 300.0, 0.5
+_LONGEST_READ_S = 300.0
+_LAST_S = 0.5
 # The log has at most this many distinct warnings about accepted records.
 _MOST_WARNINGS = 100
 # Deletions may wait for the store, so they get only half the threads of this service and of a coordinator.
