@@ -114,11 +114,13 @@ class NegativeSampler(WrappedSource):
     def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         """Also keep the earlier records that negatives are drawn from, so that a restart repeats the draws."""
         pool = self._spec.pool * self._record_offsets
-        super().retain_from(consumer, {name: max(0, at - pool) for name, at in positions.items()})
+        super().retain_from(
+            consumer, {name: max(0, offset - pool) for name, offset in positions.items()}
+        )
 
     def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
         del source  # this class wraps only one source
-        return {name: at // self._record_offsets for name, at in offsets.items()}
+        return {name: offset // self._record_offsets for name, offset in offsets.items()}
 
     def _sample_chunks(
         self, partition: str, begin: int, chunks: Iterator[EventChunk]
@@ -140,21 +142,25 @@ class NegativeSampler(WrappedSource):
         stride = self._record_offsets
         first = max(begin, chunk.span.begin * stride)
         span = Span(chunk.span.partition, first, max(first, chunk.span.end * stride))
+
+        # Each output record has an offset, and the input row that it copies.
         rows = np.repeat(np.arange(len(chunk.offsets)), stride)
         offsets = chunk.offsets[rows] * stride + np.tile(np.arange(stride), len(chunk.offsets))
         rows = rows[offsets >= first]
         offsets = offsets[offsets >= first]
+
         chosen = pool.sample_negatives(
             chunk.offsets[rows], salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
         )
-        own = offsets % stride == 0
+        is_original = offsets % stride == 0
         is_update = pool.is_update[pool.indices_at(chunk.offsets[rows])]
-        kept = own | ((chosen >= 0) & ~is_update)
+        kept = is_original | ((chosen >= 0) & ~is_update)
         rows = rows[kept]
         offsets = offsets[kept]
         chosen = chosen[kept]
-        own = own[kept]
-        items = np.where(own, pool.indices_at(chunk.offsets[rows]), chosen)
+        is_original = is_original[kept]
+
+        items = np.where(is_original, pool.indices_at(chunk.offsets[rows]), chosen)
         columns = {
             name: (
                 pool.items[name].take(arrow_array(items))
@@ -163,12 +169,14 @@ class NegativeSampler(WrappedSource):
             )
             for name in chunk.columns.schema.names
         }
-        labels = own.astype(np.int8)
+        labels = is_original.astype(np.int8)
         columns[LABEL] = (
             pa.array(labels, mask=is_update[kept]) if is_update.any() else arrow_array(labels)
         )
+        # A record and its negatives share a slate ID, which is the top 47 bits of a hash.
         clicks = salted_hash(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
         columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
+
         rejected = [
             replace(record, offset=record.offset * stride)
             for record in chunk.rejected
@@ -208,6 +216,7 @@ class _RecentItemPool:
                 f"cannot draw negatives from column {missing[0]!r}, which the records lack; check the "
                 "column name"
             )
+
         items = chunk.columns.select(list(self._spec.columns))
         first = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
         before = self.items.slice(first)
@@ -215,6 +224,7 @@ class _RecentItemPool:
         self._offsets = np.concatenate([self._offsets[first:], chunk.offsets])
         ids = column_fids(np.uint64(0), to_identifiers(items[self._spec.columns[0]])[0])
         self._ids = np.concatenate([self._ids[first:], ids])
+
         rule = self._updates
         is_update = np.zeros(len(ids), np.bool_) if rule is None else rule.matches(chunk.columns)
         self.has_unmarked_update |= bool((is_update & np.isnan(read_marks(chunk.columns))).any())
@@ -227,17 +237,20 @@ class _RecentItemPool:
     def sample_negatives(self, offsets: I64, keys: U64) -> I64:
         """For each offset, draw an earlier record with another item. Return its index in `items`, or else -1."""
         chosen = np.full(len(offsets), -1)
-        open_still = np.flatnonzero(offsets > 0)
+        pending = np.flatnonzero(offsets > 0)
         for draw in range(_DRAWS):
-            if not len(open_still):
+            if not len(pending):
                 break
-            own = offsets[open_still]
-            reach = np.minimum(own, self._spec.pool)
-            wanted = own - 1 - (hash_uniform(keys[open_still], draw) * reach).astype(np.int64)
+            pending_offsets = offsets[pending]
+            reach = np.minimum(pending_offsets, self._spec.pool)
+            wanted = (
+                pending_offsets - 1 - (hash_uniform(keys[pending], draw) * reach).astype(np.int64)
+            )
             rows = self.indices_at(wanted)
+
             is_there = (self._offsets[rows] == wanted) & ~self.is_update[rows]
-            is_other = self._ids[rows] != self._ids[self.indices_at(own)]
-            good = is_there & is_other
-            chosen[open_still[good]] = rows[good]
-            open_still = open_still[~good]
+            is_other = self._ids[rows] != self._ids[self.indices_at(pending_offsets)]
+            is_accepted = is_there & is_other
+            chosen[pending[is_accepted]] = rows[is_accepted]
+            pending = pending[~is_accepted]
         return chosen

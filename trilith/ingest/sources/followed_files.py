@@ -34,7 +34,8 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.01
 # An object store is listed at most every _LISTED_EVERY_S. If listing is slow, the interval grows to _LISTED_SHARE
 # times the duration of the last listing.
-_LISTED_EVERY_S, _LISTED_SHARE = 1.0, 5
+_LISTED_EVERY_S = 1.0
+_LISTED_SHARE = 5
 # How many times to search for a moved file before its records count as lost.
 _MOST_LOOKS = 3
 
@@ -87,14 +88,15 @@ class FollowedFiles(FileSource):
         if FilePart.from_name(partition).order is not None:  # shuffled by a run without `follow`
             yield from super().skim(partition, begin, None)
             return
-        at = begin
+
+        offset = begin
         retries = 0
         while True:
-            file = self._file_with_bookmarks(partition, at)
+            file = self._file_with_bookmarks(partition, offset)
             stamp = self._stamp.get(file.path)
             try:
-                for chunk in self.reader.read(file, at):
-                    at = chunk.span.end
+                for chunk in self.reader.read(file, offset):
+                    offset = chunk.span.end
                     retries = 0
                     yield chunk
                     if chunk.is_idle_marker and self._is_replaced(file, stamp):
@@ -104,7 +106,7 @@ class FollowedFiles(FileSource):
             except MovedError as error:
                 retries += 1
                 if retries > _MOST_LOOKS:
-                    raise SourceError(partition, at, error.reason) from error
+                    raise SourceError(partition, offset, error.reason) from error
                 self._rescan()
 
     def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
@@ -116,8 +118,8 @@ class FollowedFiles(FileSource):
         if is_local(file):
             return False
         self._refresh()
-        found = self._stamp.get(file.path)
-        return found is not None and found != stamp
+        latest = self._stamp.get(file.path)
+        return latest is not None and latest != stamp
 
     def _list_files(self) -> Sequence[DataFile]:
         try:
@@ -137,13 +139,14 @@ class FollowedFiles(FileSource):
             for name, file in (self._files or {}).items()
             if file.path in self._unchanged and name in known
         }
-        every = self.files
+
+        all_files = self.files
         paths = {file.path for file in kept.values()}
-        self.files = [file for file in every if file.path not in paths]
+        self.files = [file for file in all_files if file.path not in paths]
         try:
             named, notes = super()._identify_files(known)
         finally:
-            self.files = every
+            self.files = all_files
         return {**named, **kept}, notes
 
     def _is_empty(self, file: DataFile) -> bool:
@@ -161,10 +164,12 @@ class FollowedFiles(FileSource):
             began_s = self._clock.monotonic_s()
             if began_s < self._listed_until_s:
                 return
+
             files = self._list_files()
-            if not all(map(is_local, files[:1])):
+            if files and not is_local(files[0]):
                 took_s = self._clock.monotonic_s() - began_s
                 self._listed_until_s = began_s + max(_LISTED_EVERY_S, _LISTED_SHARE * took_s)
+
             stamp = {file.path: _read_stamp(file) for file in files}
             known = {file.path for file in (self._files or {}).values()}
             is_same = stamp.keys() == self._stamp.keys() and all(
@@ -173,6 +178,7 @@ class FollowedFiles(FileSource):
             )
             before = self._stamp
             self._stamp = stamp
+
             if not is_same:
                 self.files = files
                 self._unchanged = frozenset(
@@ -215,9 +221,9 @@ class _FileStamp:
 
 def _read_stamp(file: DataFile) -> _FileStamp:
     try:
-        found = file.filesystem.info(file.path)
+        info = file.filesystem.info(file.path)
     except OSError:  # gone since it was listed
         return _FileStamp(None, 0)
     return _FileStamp(
-        found.get("ino"), int(found.get("size") or 0), found.get("ETag") or found.get("etag")
+        info.get("ino"), int(info.get("size") or 0), info.get("ETag") or info.get("etag")
     )

@@ -28,8 +28,8 @@ def partition_name(log: str, identity: str, first: int) -> str:
 
 def parse_log_partition(partition: str) -> tuple[str, int] | None:
     """Parse a partition name into (log ID, first offset), or return None if it has another format."""
-    found = _PARTITION.fullmatch(partition)
-    return None if found is None else (found["identity"], int(found["first"] or 0))
+    match = _PARTITION.fullmatch(partition)
+    return None if match is None else (match["identity"], int(match["first"] or 0))
 
 
 class EventLogSource(Source):
@@ -48,9 +48,9 @@ class EventLogSource(Source):
     def match_partitions(self, known: Collection[str]) -> list[str]:
         """Reuse the partition names from an earlier run, so that its saved offsets stay valid."""
         for partition in known:
-            found = parse_log_partition(partition)
-            if found is not None and found[0] in self._names:
-                self._names[found[0]] = partition
+            parsed = parse_log_partition(partition)
+            if parsed is not None and parsed[0] in self._names:
+                self._names[parsed[0]] = partition
         return []
 
     def preview(self, partition: str) -> Iterator[EventChunk]:

@@ -78,6 +78,7 @@ class LogPartition:
             raise CutShortError(
                 self._name, self.next_offset, str(self._log.folder), max(0, end.end - self._first)
             )
+
         while self._next_offset < end.end:
             failure = None
             held: list[pa.RecordBatch] = []
@@ -91,17 +92,21 @@ class LogPartition:
                         held = []
                         rows = 0
                         n_bytes = 0
+
                     held.append(columns)
                     rows += columns.num_rows
                     n_bytes += records.get_total_buffer_size()
-                    if rows > self._view.chunk_rows:
-                        for at in range(0, rows, self._view.chunk_rows):
-                            yield self._build_chunk(columns.slice(at, self._view.chunk_rows))
+                    if (
+                        rows > self._view.chunk_rows
+                    ):  # only this append is held, and it must be split
+                        for begin in range(0, rows, self._view.chunk_rows):
+                            yield self._build_chunk(columns.slice(begin, self._view.chunk_rows))
                         held = []
                         rows = 0
                         n_bytes = 0
             except _FAULTS as error:
                 failure = error
+
             if rows:
                 yield self._build_chunk(concat_batches(held))
             if failure is not None:
@@ -120,12 +125,13 @@ class LogPartition:
         written = self._cursor.written
         if written is None:
             return None
+
+        # `written` has the end offset and the time of each append that is not fully consumed.
         ends, times = np.array(written, np.int64).T
-        found: I64 = times[
-            np.searchsorted(ends, np.arange(self._next_offset - rows, self._next_offset), "right")
-        ]
+        offsets = np.arange(self._next_offset - rows, self._next_offset)
+        times_us: I64 = times[np.searchsorted(ends, offsets, "right")]
         del written[: int(np.searchsorted(ends, self._next_offset, "right"))]
-        return found
+        return times_us
 
     def _skip_lost_records(self, error: Exception) -> Iterator[EventChunk]:
         lost = 0
@@ -136,6 +142,7 @@ class LogPartition:
             raise SourceError(
                 self._name, self.next_offset, f"{error}{_error_advice(error)}"
             ) from error
+
         logger.warning("%s; skipping %d records", error, lost)
         begin = self.next_offset
         for chunk in chunks_for_lost_range(

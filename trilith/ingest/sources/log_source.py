@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 # Logs that another process writes must be polled. The interval is _POLL_S times the number of logs, so that the total
 # cost stays constant, but at most _SLOWEST_POLL_S. After _IDLE_POLLS empty polls, it is always _SLOWEST_POLL_S.
-_POLL_S, _SLOWEST_POLL_S, _IDLE_POLLS = 0.002, 0.02, 1_000
+_POLL_S = 0.002
+_SLOWEST_POLL_S = 0.02
+_IDLE_POLLS = 1_000
 # How long clients retry sending their records (ingest.events_service.sender).
 _HELD_US = 180_000_000
 
@@ -45,17 +47,20 @@ class WriterStallDetector:
 
     def is_stalled(self) -> bool:
         """Return whether the writer has stalled or recently exited. In both cases, more records may still arrive."""
-        found = self._log.writer_heartbeat()
-        if not found[1] or found != self._last_heartbeat:
-            self._last_heartbeat = found
+        heartbeat = self._log.writer_heartbeat()
+        if not heartbeat[1] or heartbeat != self._last_heartbeat:
+            self._last_heartbeat = heartbeat
             return False
+
+        # The heartbeat has not changed. A writer that still holds the log has stalled.
         if local_writers.has_local_writer(self._log.identity):
             return True
         with WriterExclusionLock(self._log.folder) as lock:
             if not lock.is_held:
                 return True
+
         signed_us = (self._log.folder / WATERMARK).stat().st_mtime_ns // 1_000
-        return found != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
+        return heartbeat != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
 
 
 class LogSource(EventLogSource):
@@ -89,11 +94,13 @@ class LogSource(EventLogSource):
         super().__init__(follow=follow)
         self._begin = begin
         self._pause = pause
+
         # Both are keyed by log ID. `_read_to` holds (ID of the reading thread, offset at which it waits for records).
         self._logs: dict[str, LogReader] = {}
         self._read_to: dict[str, tuple[int, int]] = {}
         self._discovery_lock = threading.Lock()
         self._empty_polls = 0
+
         self._discover_logs()
         if not self._logs and follow:
             self._create_empty_log()
@@ -124,20 +131,20 @@ class LogSource(EventLogSource):
 
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""
-        found: dict[str, None] = {}
+        columns: dict[str, None] = {}
         for identity, log in list(self._logs.items()):
             try:
                 schemas = log.schemas()
             except (CorruptSegmentError, OSError) as error:
                 raise SourceError(self._names[identity], 0, str(error)) from error
-            found |= dict.fromkeys(name for schema in schemas for name in column_names(schema))
+            columns |= dict.fromkeys(name for schema in schemas for name in column_names(schema))
             # Schemas do not list the keys inside maps and JSON strings.
-            found |= dict.fromkeys(
+            columns |= dict.fromkeys(
                 name
                 for name in self._view.columns or ()
-                if name not in found and any(find_column(schema, name) for schema in schemas)
+                if name not in columns and any(find_column(schema, name) for schema in schemas)
             )
-        return list(found)
+        return list(columns)
 
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
@@ -145,6 +152,7 @@ class LogSource(EventLogSource):
         thread = threading.get_ident()
         if self._empty_polls >= _IDLE_POLLS:
             poll_s = _SLOWEST_POLL_S
+
         with local_writers.subscribe_to_appends(self._awaited_offsets(thread)) as grown:
             for _ in range(max(1, round(timeout_s / poll_s))):
                 ends = self._awaited_offsets(thread).items()
@@ -160,8 +168,8 @@ class LogSource(EventLogSource):
     def _awaited_offsets(self, thread: int) -> dict[str, int]:
         """Return the read offsets of the logs that `thread` reads, or of all logs if it reads none, by log ID."""
         read_to = list(self._read_to.items())
-        own = [entry for entry in read_to if entry[1][0] == thread] or read_to
-        return {identity: end for identity, (_, end) in own}
+        of_thread = {identity: end for identity, (reader, end) in read_to if reader == thread}
+        return of_thread or {identity: end for identity, (_, end) in read_to}
 
     def _read_chunks(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
         log, first = self._locate_partition(partition, begin)
@@ -184,16 +192,16 @@ class LogSource(EventLogSource):
 
     def _locate_partition(self, partition: str, begin: int) -> tuple[LogReader, int]:
         """Return a partition's log, and the log offset of the partition's first record."""
-        found = parse_log_partition(partition)
-        if found is not None and found[0] not in self._logs:
+        parsed = parse_log_partition(partition)
+        if parsed is not None and parsed[0] not in self._logs:
             self._discover_logs()
-        if found is None or found[0] not in self._logs:
+        if parsed is None or parsed[0] not in self._logs:
             raise SourceError(
                 partition,
                 begin,
                 f"{self._path} no longer holds this log; its unread records are lost",
             )
-        identity, first = found
+        identity, first = parsed
         return self._logs[identity], first
 
     def _discover_logs(self) -> None:

@@ -39,8 +39,8 @@ class MemorySource(Source):
     def name(self) -> str:
         if self._name is None:
             digest = xxhash.xxh3_64()
-            for at in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-                digest.update(memoryview(self._batch_at(at).serialize()))
+            for offset in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
+                digest.update(memoryview(self._batch_at(offset).serialize()))
             self._name = TABLE_PREFIX + digest.hexdigest()
         return self._name
 
@@ -56,9 +56,9 @@ class MemorySource(Source):
         return self.table.num_rows
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for at in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-            rows = self._batch_at(at)
-            chunk = EventChunk.from_rows(partition, at, self.select_columns(rows))
+        for offset in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
+            rows = self._batch_at(offset)
+            chunk = EventChunk.from_rows(partition, offset, self.select_columns(rows))
             yield reject_rows(chunk, undecodable_rows(rows))
 
     def select_columns(self, rows: pa.RecordBatch) -> pa.RecordBatch:

@@ -69,19 +69,25 @@ class KnownPartitions:
             for beginning in reversed(list(beginnings))
             for partition in self._by_fingerprint.get(beginning, ())
         ]
-        own = self._by_file.get(file.partition, ())
+        named_alike = self._by_file.get(file.partition, ())
         # Stores from earlier releases have names without a fingerprint.
-        fitting += [partition for partition, fingerprint in own if fingerprint is None]
+        fitting += [partition for partition, fingerprint in named_alike if fingerprint is None]
+
         same_name = self.partitions_for_file(file.partition)
         fitting = [
             name for name in fitting if not _values_differ(parse_partition_name(name)[0], file.path)
         ]
         fitting.sort(key=lambda partition: partition not in same_name)
+
         return FileHead(
             KnownFile(file.partition, file.path, file.filesystem, Fingerprint.from_head(head)),
             head[:_START_BYTES],
             fitting,
-            [name for name, known in own if known is not None and known.may_be_truncated_to(head)],
+            [
+                name
+                for name, known in named_alike
+                if known is not None and known.may_be_truncated_to(head)
+            ],
         )
 
 
@@ -93,22 +99,26 @@ def assign_partition_names(
     Raises MovedError if files were renamed, replaced or deleted during the scan, which must then be repeated.
     """
     notes: list[str] = []
-    left = list(_skip_duplicate_files(heads, notes))
+    unnamed = list(_skip_duplicate_files(heads, notes))
     named: dict[str, KnownFile] = {}
-    for is_that in (_match_by_name, _match_renamed, _match_truncated):
-        strangers = []
-        for head in left:
-            partition = next((p for p in is_that(head, known) if p not in named), None)
+
+    # Each rule is tried on all files before the next, weaker one.
+    for rule in (_match_by_name, _match_renamed, _match_truncated):
+        unmatched = []
+        for head in unnamed:
+            partition = next(
+                (candidate for candidate in rule(head, known) if candidate not in named), None
+            )
             if partition is None:
-                strangers.append(head)
+                unmatched.append(head)
             else:
                 named[partition] = head.file
-        left = strangers
-    for head in left:
+        unnamed = unmatched
+
+    # The remaining files are new.
+    for head in unnamed:
         name = head.file.partition
-        if known and set(known.match_head(head.file, read_head(head.file)).known).difference(
-            head.known
-        ):
+        if known and _has_new_matches(head, known):
             raise MovedError(
                 name,
                 0,
@@ -122,48 +132,58 @@ def assign_partition_names(
     return named, notes
 
 
-def _match_by_name(look: FileHead, known: KnownPartitions) -> Iterable[str]:
-    own = known.partitions_for_file(look.file.partition)
-    return (partition for partition in look.known if partition in own)
+def _has_new_matches(head: FileHead, known: KnownPartitions) -> bool:
+    """Read a file's first bytes again, and return whether they now match further partitions."""
+    latest = known.match_head(head.file, read_head(head.file))
+    return not set(latest.known).issubset(head.known)
 
 
-def _match_renamed(look: FileHead, known: KnownPartitions) -> Iterable[str]:
+def _match_by_name(head: FileHead, known: KnownPartitions) -> Iterable[str]:
+    same_name = known.partitions_for_file(head.file.partition)
+    return (partition for partition in head.known if partition in same_name)
+
+
+def _match_renamed(head: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
-    return look.known
+    return head.known
 
 
-def _match_truncated(look: FileHead, known: KnownPartitions) -> Iterable[str]:
+def _match_truncated(head: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
-    return look.cut
+    return head.cut
 
 
 def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
     order = sorted(
-        range(len(heads)), key=lambda i: (heads[i].start, heads[i].file.fingerprint.length, -i)
+        range(len(heads)),
+        key=lambda index: (heads[index].start, heads[index].file.fingerprint.length, -index),
     )
+
     copies = set()
     # The files that may be prefixes of the current one, which sort directly before it.
     beginnings: list[int] = []
-    for i in order:
-        start = heads[i].start
+    for index in order:
+        start = heads[index].start
         if not start:
             continue  # unreadable, which is reported when the file is read
         while beginnings and not start.startswith(heads[beginnings[-1]].start):
             beginnings.pop()
-        for j in beginnings[-_MOST_COMPARED:]:
-            if _values_differ(heads[i].file.path, heads[j].file.path):
+        for earlier in beginnings[-_MOST_COMPARED:]:
+            if _values_differ(heads[index].file.path, heads[earlier].file.path):
                 continue
-            shorter = _find_prefix_file(heads[j].file, heads[i].file)
+            shorter = _find_prefix_file(heads[earlier].file, heads[index].file)
             if shorter is not None:
-                copy, original = (j, i) if shorter is heads[j].file else (i, j)
+                copy, original = (
+                    (earlier, index) if shorter is heads[earlier].file else (index, earlier)
+                )
                 if copy not in copies:
                     notes.append(
                         f"{heads[copy].file} is a copy of {heads[original].file} and is skipped"
                     )
                 copies.add(copy)
-        beginnings.append(i)
-    return (head for i, head in enumerate(heads) if i not in copies)
+        beginnings.append(index)
+    return (head for index, head in enumerate(heads) if index not in copies)
 
 
 def _values_differ(first: str, other: str) -> bool:
@@ -180,9 +200,9 @@ def _find_prefix_file(first: KnownFile, other: KnownFile) -> KnownFile | None:
         and first.fingerprint != other.fingerprint
     ):
         return None
-    for a, b in zip_longest(read_blocks(first), read_blocks(other), fillvalue=b""):
-        if a != b:
-            if not a.startswith(b) and not b.startswith(a):
+    for block, other_block in zip_longest(read_blocks(first), read_blocks(other), fillvalue=b""):
+        if block != other_block:
+            if not block.startswith(other_block) and not other_block.startswith(block):
                 return None
-            return first if len(a) < len(b) else other
+            return first if len(block) < len(other_block) else other
     return first

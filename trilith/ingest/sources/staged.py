@@ -76,8 +76,8 @@ class StagedSource(WrappedSource):
     def source_for(self, partitions: Sequence[str]) -> StageSource:
         """Return the history or live source that holds these partitions, or the live one if none is given."""
         self.match_partitions(partitions)
-        found = parse_stage_partition(partitions[0]) if partitions else None
-        return self.stage_source("live" if found is None else found[0])
+        parsed = parse_stage_partition(partitions[0]) if partitions else None
+        return self.stage_source("live" if parsed is None else parsed[0])
 
     def partitions(self) -> Sequence[str]:
         """Return both stages' partitions. Raises SourceError if history is missing but may be needed."""
@@ -102,10 +102,11 @@ class StagedSource(WrappedSource):
         """Restore the time of the switch to the live stream from saved partition names. Pass each stage its own names."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
-            found = parse_stage_partition(name)
-            if found is not None:
-                stage, self._until_us, own = found
-                by_stage[stage].append(own)
+            parsed = parse_stage_partition(name)
+            if parsed is not None:
+                stage, self._until_us, inner_name = parsed
+                by_stage[stage].append(inner_name)
+
         self._has_switched_to_live |= bool(by_stage["live"])
         return [
             note
@@ -166,15 +167,13 @@ class StageSource(WrappedSource):
                     chunk, self._event_time, int(chunk.span.begin) + PREVIEWED_RECORDS
                 )
         first_us = min(times, default=None)
-        return (
-            first_us
-            if self._begin_us is None or first_us is None
-            else max(first_us, self._begin_us)
-        )
+        if first_us is None or self._begin_us is None:
+            return first_us
+        return max(first_us, self._begin_us)
 
     def _locate(self, partition: str) -> tuple[Source, str]:
-        found = parse_stage_partition(partition)
-        return self._source, partition if found is None else found[2]
+        parsed = parse_stage_partition(partition)
+        return self._source, partition if parsed is None else parsed[2]
 
     def _convert(self, partition: str, chunks: Iterator[EventChunk]) -> Iterator[EventChunk]:
         return map(self._filter_by_event_time, super()._convert(partition, chunks))
@@ -182,7 +181,7 @@ class StageSource(WrappedSource):
     def _offsets_in(self, source: Source, offsets: Mapping[str, int]) -> dict[str, int]:
         """Return the offsets of this stage's partitions only, under their names in the wrapped source."""
         prefix = stage_partition_name(self.stage, self._until_us, "")
-        in_stage = {name: at for name, at in offsets.items() if name.startswith(prefix)}
+        in_stage = {name: offset for name, offset in offsets.items() if name.startswith(prefix)}
         return super()._offsets_in(source, in_stage)
 
     def _filter_by_event_time(self, chunk: EventChunk) -> EventChunk:
@@ -190,6 +189,7 @@ class StageSource(WrappedSource):
             return chunk
         rows = InputRows(chunk.columns, np.empty(0, np.int64))
         times = self._event_time.extract(rows)
+
         kept = np.ones(len(times), np.bool_)
         if self._begin_us is not None:
             kept &= times >= self._begin_us
@@ -203,8 +203,8 @@ def source_for_partitions(source: Source, partitions: Sequence[str]) -> tuple[So
     """Return the source that holds these partitions, and "history" or "live" if `source` combines both."""
     if not isinstance(source, StagedSource):
         return source, None
-    found = source.source_for(partitions)
-    return found, found.stage
+    stage_source = source.source_for(partitions)
+    return stage_source, stage_source.stage
 
 
 class AbsentHistory(Source):

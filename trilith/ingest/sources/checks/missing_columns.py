@@ -33,39 +33,57 @@ def find_missing_columns(
     """
     missing = list(wanted)
     known: dict[str, None] = {}
-    is_sparse = is_json = isinstance(reader, JsonLinesReader)
-    for file in (file for at, file in enumerate(files) if at < _SAMPLED_FILES or not is_sparse):
+    is_json = isinstance(reader, JsonLinesReader)
+    # In a sparse format, a record omits the columns that it has no value for.
+    is_sparse = is_json
+
+    for index, file in enumerate(files):
+        if is_sparse and index >= _SAMPLED_FILES:
+            break
         try:
             names = reader.columns(file)
-            if names and not (is_sparse or known or {*names}.issuperset(missing)):
+            is_first_with_names = bool(names) and not known
+            if is_first_with_names and not is_sparse and not set(names).issuperset(missing):
                 is_sparse = is_tfrecord(read_head(file))
         except SourceError:  # reported when the file is read
             continue
-        known |= dict.fromkeys([*names, *hive_partition_values(file.path)] if names else names)
+
+        if names:
+            known |= dict.fromkeys([*names, *hive_partition_values(file.path)])
         missing = [name for name in missing if name not in known]
         if not missing:
             break
+
     if is_sparse and missing:
         missing = _find_absent_names(files, missing, is_json)
     return (missing if known else ()), list(known)
 
 
+def _json_spellings(name: str) -> list[bytes]:
+    """Return the ways in which JSON text may spell the last part of a dotted name."""
+    member = name.rpartition(".")[2]
+    escaped = json.dumps(member).encode()
+    unescaped = json.dumps(member, ensure_ascii=False).encode()
+    inside_string = escaped[:-1] + b'\\"'
+    return [escaped, unescaped, inside_string]
+
+
+def _protobuf_spellings(name: str) -> list[bytes]:
+    """Return a name as protobuf stores it, after the last byte of its length. Each such byte holds 7 bits."""
+    size = len(name.encode())
+    last_length_byte = size if size < 128 else size >> 7
+    return [(chr(last_length_byte) + name).encode()]
+
+
 def _find_absent_names(files: Sequence[DataFile], names: list[str], is_json: bool) -> list[str]:
-    needles = {
-        name: (
-            json.dumps(last).encode(),
-            json.dumps(last, ensure_ascii=False).encode(),
-            json.dumps(last).encode()[:-1] + b'\\"',  # inside JSON that is stored as a string
-        )
-        if is_json
-        else (f"{size >> 7 or size:c}{name}".encode(),)  # after the last byte of its length
-        for name in names
-        for last, size in [(name.rpartition(".")[2], len(name.encode()))]
-    }
+    """Return the names that occur nowhere in the files' bytes, or none if the files are too large to tell."""
+    spellings = _json_spellings if is_json else _protobuf_spellings
+    needles = {name: spellings(name) for name in names}
     longest = max(len(needle) for variants in needles.values() for needle in variants)
+
     searched = 0
     for file in files:
-        before = b""
+        before = b""  # the end of the previous block, because a name may span two blocks
         try:
             with TextContent(file) as content:
                 for block in content.blocks() if is_json else content.read_bytes():

@@ -6,7 +6,7 @@ import difflib
 import logging
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
 import pyarrow.types as pt
@@ -30,7 +30,10 @@ logger = logging.getLogger(__name__)
 # This many skipped files are logged by name. After that, only their count is logged occasionally.
 _MOST_NAMED = 10
 _MOST_COLUMNS = 12
-_LOOKS = 8
+# This many files that lack the same columns are all checked for renamed columns.
+_ALWAYS_CHECKED = 8
+# The difflib ratio from which two column names count as similar.
+_SIMILAR = 0.75
 # A file has renamed columns, and is not unrelated, if this fraction has similar names.
 _RENAMED_SHARE = 0.5
 # The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
@@ -62,7 +65,7 @@ class RelatedFilesReader:
         self._select = tuple(select)
         self._keys = frozenset(keys)
         self._files = files
-        self._part: _ReferenceFile | None = None
+        self._reference: _ReferenceFile | None = None
         self._unrelated_files: set[str] = set()
         # By set of absent columns: how often it occurred, and its note, which may be empty.
         self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
@@ -80,6 +83,7 @@ class RelatedFilesReader:
             if self._is_unrelated(file):
                 return idle_marker_chunk(file.partition, 0)
             raise
+
         if chunk is None or chunk.is_idle_marker:
             return chunk
         absent = self._absent_columns(file, chunk)
@@ -89,6 +93,7 @@ class RelatedFilesReader:
             return idle_marker_chunk(file.partition, 0)
         if len(absent) == len(self._select):
             next(self._reader.read(file, 0), None)  # raises an explanatory error
+
         columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
         columns |= {
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
@@ -101,7 +106,8 @@ class RelatedFilesReader:
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         chunks = self._reader.read(file, begin)
         try:
-            if (first := self._first_chunk(file, begin, chunks)) is not None:
+            first = self._first_chunk(file, begin, chunks)
+            if first is not None:
                 yield first
                 yield from chunks
         finally:
@@ -119,15 +125,16 @@ class RelatedFilesReader:
                 raise
             self._skip_file(file, begin)
             return None
-        if (
-            first is None
-            or first.is_idle_marker
-            or not (absent := self._absent_columns(file, first))
-        ):
+
+        if first is None or first.is_idle_marker:
+            return first
+        absent = self._absent_columns(file, first)
+        if not absent:
             return first
         if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
             self._skip_file(file, begin)
             return None
+
         note = self._renamed_columns_warning(file, absent)
         if note and note not in _reported:
             _reported.add(note)
@@ -147,23 +154,26 @@ class RelatedFilesReader:
         return self._keys.issubset(absent) or not chunk.columns.num_rows
 
     def _is_unrelated(self, file: DataFile) -> bool:
-        part = self._reference_file()
-        if part is None:
+        reference = self._reference_file()
+        if reference is None:
             return False
-        given = hive_partition_values(file.path)
-        wanted = [name for name in self._select if name not in given]
-        if len(self._keys) < 2 and self._has_any_column(file, wanted):
+
+        path_columns = hive_partition_values(file.path)
+        wanted = [name for name in self._select if name not in path_columns]
+        lacks_time_or_label = len(self._keys) < 2
+        if lacks_time_or_label and self._has_any_column(file, wanted):
             return False  # labels may be sparse, and ruling them out in JSON takes a full read
+
         missing, known = find_missing_columns([file], self._reader, wanted)
         if not known:
-            return file.format_suffix != part.kind
+            return file.format_suffix != reference.format_suffix
         present = set(wanted).difference(missing)
-        if present & self._keys or (present and len(self._keys) < 2):
+        if present & self._keys or (present and lacks_time_or_label):
             return False
         if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
             return False  # a data file without its header
-        likely = [name for name in missing if _find_similar_name(name, known)]
-        return len(likely) < _RENAMED_SHARE * len(wanted)
+        renamed = [name for name in missing if _find_similar_name(name, known)]
+        return len(renamed) < _RENAMED_SHARE * len(wanted)
 
     def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
         try:
@@ -178,7 +188,7 @@ class RelatedFilesReader:
             count = len(self._unrelated_files)
             if count <= _MOST_NAMED:
                 logger.warning("%s", self._unrelated_reason(file))
-            elif str(count).strip("0") == "1":
+            elif str(count).strip("0") == "1":  # a power of ten
                 logger.warning("skipped %d files so far that are not part of the data set", count)
         if begin:
             raise CutShortError(file.partition, begin, str(file), 0)
@@ -200,45 +210,54 @@ class RelatedFilesReader:
         """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
         times, note = self._renamed.get(absent, (0, ""))
         # Thousands of old files may lack a column, so reopen exponentially fewer of them.
-        if not note and (times < _LOOKS or not times & (times - 1)):
+        is_power_of_two = times.bit_count() == 1
+        if not note and (times < _ALWAYS_CHECKED or is_power_of_two):
             note = self._describe_renames(file, absent)
         self._renamed[absent] = (times + 1, note)
         return note
 
     def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        part = self._reference_file()
-        given = hive_partition_values(file.path)
+        reference = self._reference_file()
+        path_columns = hive_partition_values(file.path)
         try:
-            own = self._reader.columns(file)
+            file_columns = self._reader.columns(file)
         except SourceError:  # reported when the file is read
             return ""
-        found = {}
+
+        renames = {}
         for name in absent:
-            if name in given or name in own:
+            if name in path_columns or name in file_columns:
                 continue
             # A name that occurs together with the column in the data set is not a renaming of it.
-            beside = part.columns if part is not None and name in part.columns else frozenset()
-            other = _find_similar_name(name, [column for column in own if column not in beside])
+            beside = (
+                reference.columns
+                if reference is not None and name in reference.columns
+                else frozenset()
+            )
+            other = _find_similar_name(
+                name, [column for column in file_columns if column not in beside]
+            )
             if other is not None:
-                found[name] = other
-        if not found:
+                renames[name] = other
+
+        if not renames:
             return ""
         return (
-            f"{file} has no column {', '.join(found)}; it has {', '.join(found.values())}, which "
+            f"{file} has no column {', '.join(renames)}; it has {', '.join(renames.values())}, which "
             "training ignores. Use the same column names in all files"
         )
 
     def _reference_file(self) -> _ReferenceFile | None:
-        if self._part is None:
+        if self._reference is None:
             for file in self._files():
                 try:
                     names = self._reader.columns(file)
                 except SourceError:
                     continue
                 if self._keys.intersection(names):
-                    self._part = _ReferenceFile(file.format_suffix, frozenset(names))
+                    self._reference = _ReferenceFile(file.format_suffix, frozenset(names))
                     break
-        return self._part
+        return self._reference
 
 
 class DataFileFinder:
@@ -265,34 +284,36 @@ class DataFileFinder:
         return [file for file in files if file.path not in checksums]
 
 
-class _ReferenceFile:
-    def __init__(self, kind: str, columns: frozenset[str]) -> None:
-        self.kind = kind
-        self.columns = columns
+class _ReferenceFile(NamedTuple):
+    """A typical data file, with which other files are compared."""
+
+    format_suffix: str
+    columns: frozenset[str]
 
 
 def attached_rename_warning(head: EventChunk) -> str | None:
     """Return the warning about renamed columns that is attached to a chunk, if any, for the caller to show."""
-    found = (head.columns.schema.metadata or {}).get(_NOTE)
-    if found is None:
+    encoded = (head.columns.schema.metadata or {}).get(_NOTE)
+    if encoded is None:
         return None
-    note = found.decode()
+    note = encoded.decode()
     _reported.add(note)
     return note
 
 
 def _find_similar_name(name: str, others: Sequence[str]) -> str | None:
     """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
-    own = _normalize_name(name)
+    normalized = _normalize_name(name)
     by_letters = {_normalize_name(other): other for other in reversed(others)}
-    if own in by_letters:
-        return by_letters[own]
+    if normalized in by_letters:
+        return by_letters[normalized]
+
     within = [
         letters
         for letters in by_letters
-        if _starts_or_ends_with(letters, own) or _starts_or_ends_with(own, letters)
+        if _starts_or_ends_with(letters, normalized) or _starts_or_ends_with(normalized, letters)
     ]
-    nearest = within or difflib.get_close_matches(own, by_letters, 1, 0.75)
+    nearest = within or difflib.get_close_matches(normalized, by_letters, 1, _SIMILAR)
     return by_letters[min(nearest, key=len)] if nearest else None
 
 

@@ -81,6 +81,7 @@ class DelimitedReader:
             if text is None or text.is_idle_marker:
                 return None
             lines = text.data.decode(records.encoding, "replace").splitlines()
+
         rows = [split_fields(line, file_format) for line in lines]
         rows = [row for row in rows if len(row) == len(names)]
         columns = {
@@ -103,23 +104,31 @@ class DelimitedReader:
                 if text.is_idle_marker:
                     yield idle_marker_chunk(file.partition, text.end)
                     continue
+
+                is_first = parse is None
                 if parse is None:  # the encoding is known now
-                    parser = self._parser_for(file, file_format, records.encoding, names)
-                    parse = partial(parser.parse, file.partition)
-                    # Without a selection, the caller derives its own columns from all fields.
-                    if file.skim is not None and self._select and not file_format.is_spaced:
-                        layout = (repr(file_format), *names)
-                        lines = file.skim.add_parser(layout, partial(self._parse_lines, parser))
-                        parse = partial(parse, needed=file.skim.needed, lines=lines)
-                    chunk = parse(text)
-                    if self._numbers is not None:
-                        self._numbers.check(file, file.complete(chunk.columns[:CHECKED_RECORDS]))
-                else:
-                    chunk = parse(text)
+                    parse = self._chunk_parser(file, file_format, records.encoding, names)
+                chunk = parse(text)
+
                 if self._numbers is not None:
+                    if is_first:
+                        self._numbers.check(file, file.complete(chunk.columns[:CHECKED_RECORDS]))
                     chunk = self._numbers.normalize(chunk)
                 if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
+
+    def _chunk_parser(
+        self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]
+    ) -> Callable[[RecordText], EventChunk]:
+        """Return the function that parses a file's chunks, or skims them if that is wanted and possible."""
+        parser = self._parser_for(file, file_format, encoding, names)
+        # Without a selection, the caller derives its own columns from all fields.
+        if file.skim is None or not self._select or file_format.is_spaced:
+            return partial(parser.parse, file.partition)
+
+        layout = (repr(file_format), *names)
+        lines = file.skim.add_parser(layout, partial(self._parse_lines, parser))
+        return partial(parser.parse, file.partition, needed=file.skim.needed, lines=lines)
 
     def _parse_lines(self, parser: RecordParser, lines: ArrowArray) -> pa.RecordBatch:
         rows = parser.parse_lines(lines)
@@ -171,6 +180,7 @@ class DelimitedReader:
         if columns is not None or not lines:
             records.drop(1)
             return columns or (), self._format
+
         try:
             header = lines[0].decode(records.encoding)
         except UnicodeDecodeError as error:
@@ -187,11 +197,12 @@ class DelimitedReader:
                 f"{file} is not text; check source.format, or set source.encoding to utf-16 if the file "
                 "is UTF-16",
             )
+
         names = header_names(header, self._format)
         if self._known and self._known.issubset(names):
             records.drop(1)
             return names, self._format
         texts = [header, *(line.decode(records.encoding, "replace") for line in lines[1:])]
-        found = find_header(texts, self._format, self._known)
-        records.drop(found.before + 1)
-        return found.names, found.file_format
+        detected = find_header(texts, self._format, self._known)
+        records.drop(detected.before + 1)
+        return detected.names, detected.file_format

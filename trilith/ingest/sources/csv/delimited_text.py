@@ -6,7 +6,7 @@ import codecs
 import re
 from dataclasses import replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import numpy as np
 import pyarrow as pa
@@ -34,11 +34,15 @@ __all__ = ["DelimitedFormat", "RecordParser", "arrow_parse_options"]
 _UNIT_SEPARATOR = "\x1f"
 # Smaller chunks keep their strings, because they have little time to save.
 _LEAST_FOR_IDS = 1_024
-
-
 _LINE_ENDS = re.compile(rb"\r+\n")
-# A rejected record: its index within the chunk, the reason, its text.
-_Bad = tuple[int, str, str]
+
+
+class _Bad(NamedTuple):
+    """A rejected record. `row` is its index within the chunk."""
+
+    row: int
+    reason: str
+    text: str
 
 
 class RecordParser:
@@ -65,20 +69,17 @@ class RecordParser:
         self._syntax = _char_delimiter(file_format.delimiter), file_format.quote, self._all_names
         # Arrow requires unique names, even for columns that are not read.
         self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
+
         self._quote = file_format.quote.encode() if file_format.quote is not None else None
         self._sentinel = (
             _char_delimiter(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
         )
-        self._rewriter = (
-            FieldRewriter(
-                file_format.delimiter,
-                file_format.quote,
-                names,
-                is_spaced=file_format.is_spaced,
+        self._rewriter: FieldRewriter | None = None
+        if file_format.quote is not None and file_format.delimiter.isascii():
+            self._rewriter = FieldRewriter(
+                file_format.delimiter, file_format.quote, names, is_spaced=file_format.is_spaced
             )
-            if file_format.quote is not None and file_format.delimiter.isascii()
-            else None
-        )
+
         self._select = select
         self._found_columns = [name for name in select if name in names]
         self._empty_table = pa.schema(
@@ -109,14 +110,19 @@ class RecordParser:
             # A file's first chunk keeps its strings, which the checks before training inspect.
             parse = self._parse_columns if text.begin else self._parse_string_columns
             batch = parse(data, kept, bad)
+
         offsets = text.offsets
         rejected = text.rejected
         if bad:
             good = np.ones(len(offsets), np.bool_)
-            good[[i for i, _, _ in bad]] = False
-            found = (RejectedRecord(partition, int(offsets[i]), why, what) for i, why, what in bad)
-            rejected = sorted([*rejected, *found], key=attrgetter("offset"))
+            good[[record.row for record in bad]] = False
+            invalid = (
+                RejectedRecord(partition, int(offsets[record.row]), record.reason, record.text)
+                for record in bad
+            )
+            rejected = sorted([*rejected, *invalid], key=attrgetter("offset"))
             offsets = offsets[good]
+
         span = Span(partition, text.begin, text.end)
         chunk = EventChunk(span, offsets, batch, rejected)
         return self._drop_repeated_headers(chunk, text)
@@ -140,7 +146,8 @@ class RecordParser:
 
         # Repeated headers are found by the last column.
         names = [name for name in self._select if name in needed or name == self._found_columns[-1]]
-        if (skimmed := skim_fields(data, len(indices), *self._syntax, names)) is None:
+        skimmed = skim_fields(data, len(indices), *self._syntax, names)
+        if skimmed is None:
             return None
         columns, texts, is_valid = skimmed
         if not is_valid.all():
@@ -152,18 +159,19 @@ class RecordParser:
         """Skip records that repeat the header, as in concatenated files."""
         if not self._found_columns or not len(chunk.offsets):
             return chunk
+
         name = self._found_columns[-1]
         column = chunk.columns[name]
         # Fast path: no value can equal the name if none has its length.
-        ends = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)[
-            column.offset :
-        ]
-        if not (np.diff(ends[: len(column) + 1]) == len(name.encode())).any():
+        bounds = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)
+        lengths = np.diff(bounds[column.offset : column.offset + len(column) + 1])
+        if not (lengths == len(name.encode())).any():
             return chunk
         is_name = compute.equal(column, pa.scalar(name)).to_numpy(zero_copy_only=False)
         rows = np.flatnonzero(is_name)
         if not len(rows):
             return chunk
+
         records = split_records(text.data, self._format.framing)
         numbers = np.searchsorted(text.offsets, chunk.offsets[rows]).tolist()
         headers = [
@@ -208,11 +216,15 @@ class RecordParser:
         if self._is_utf8 and data.isascii() and self._find_forbidden_byte(data) is None:
             return self._prepare_for_arrow(data), np.arange(n)
         try:
-            encoded = data if self._is_utf8 and data.decode() else self._recode_to_utf8(data)
+            decoded = data.decode(self._encoding)
+            encoded = data if self._is_utf8 else decoded.encode()
             if self._find_forbidden_byte(encoded) is None:
                 return self._prepare_for_arrow(encoded), np.arange(n)
         except UnicodeDecodeError:
             pass
+
+        # Some record is at fault, so check them one by one.
+
         lines: list[bytes] = []
         kept: list[int] = []
         for i, record in enumerate(split_records(data, self._format.framing)):
@@ -220,10 +232,10 @@ class RecordParser:
                 line = self._recode_to_utf8(record)
             except UnicodeDecodeError:
                 reason = f"not {self._encoding} text; is source.encoding that of the file?"
-                bad.append((i, reason, printable_text(record)))
+                bad.append(_Bad(i, reason, printable_text(record)))
                 continue
             if forbidden := self._find_forbidden_byte(line):
-                bad.append((i, forbidden, printable_text(record)))
+                bad.append(_Bad(i, forbidden, printable_text(record)))
                 continue
             lines.append(line)
             kept.append(i)
@@ -253,14 +265,16 @@ class RecordParser:
         n = len(indices)
         if n == 0:
             return []
+
         wrong: list[_Bad] = []
         table = self._try_arrow_parse(data, indices, wrong)
         if table is not None and table.num_rows + len(wrong) == n:
             bad += wrong
             return [table]
+
         if n == 1:
             text = self._restore_delimiter(printable_text(data))
-            bad.append((int(indices[0]), "unclosed quote or stray carriage return", text))
+            bad.append(_Bad(int(indices[0]), "unclosed quote or stray carriage return", text))
             return []
         records = split_records(data, self._format.framing)
         half = n // 2
@@ -290,7 +304,7 @@ class RecordParser:
             few = row.actual_columns < row.expected_columns
             reason = f"{'fewer' if few else 'more'} than {row.expected_columns} fields"
             text = self._restore_delimiter(printable_text((row.text or "").encode()))
-            wrong.append((int(indices[row.number - 1]), reason, text))
+            wrong.append(_Bad(int(indices[row.number - 1]), reason, text))
             return "skip"
 
         try:

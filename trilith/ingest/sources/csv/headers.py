@@ -53,27 +53,30 @@ def find_header(
     first = Header(header_names(lines[0], file_format), 0, file_format)
     if len(file_format.delimiter) > 1:
         return first
-    reported = _DELIMITER_LINE.fullmatch(lines[0].strip())
-    if reported and lines[1:]:
-        file_format = replace(file_format, delimiter=reported[1])
-        found = find_header(lines[1:], file_format, known)
-        return found._replace(before=found.before + 1)
+
+    declaration = _DELIMITER_LINE.fullmatch(lines[0].strip())
+    if declaration and lines[1:]:
+        file_format = replace(file_format, delimiter=declaration[1])
+        header = find_header(lines[1:], file_format, known)
+        return header._replace(before=header.before + 1)
     if not known:
         return _guess_header(lines, first)
+
     best = first
-    most = _count_known_names(first.names, known)
+    best_count = _count_known_names(first.names, known)
     for before, line in enumerate(lines):
-        if before and most:
+        if before > 0 and best_count > 0:  # an earlier line is the header
             break
         for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
             cells = _split_cells(line, file_format, delimiter)
             count = _count_known_names(cells, known)
             # One value in a line may equal a column name by chance, but hardly two.
-            if count > most and (count > 1 or not before or len(known) == 1):
+            is_convincing = count > 1 or before == 0 or len(known) == 1
+            if is_convincing and count > best_count:
                 is_spaced = cells != _split_quoted(line, file_format, delimiter)
-                written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
-                best = Header(header_names(line, written), before, written)
-                most = count
+                dialect = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
+                best = Header(header_names(line, dialect), before, dialect)
+                best_count = count
     return best._replace(names=_match_known_columns(best.names, known))
 
 
@@ -82,13 +85,14 @@ def _guess_header(lines: Sequence[str], first: Header) -> Header:
     if len(first.names) > 1:
         if not all(name.startswith(" ") for name in first.names[1:]):
             return first
-        written = replace(first.file_format, is_spaced=True)
-        return Header(header_names(lines[0], written), 0, written)
+        dialect = replace(first.file_format, is_spaced=True)
+        return Header(header_names(lines[0], dialect), 0, dialect)
+
     for delimiter in _DELIMITERS:
-        written = replace(first.file_format, delimiter=delimiter)
-        widths = {len(split_fields(line, written)) for line in lines}
+        dialect = replace(first.file_format, delimiter=delimiter)
+        widths = {len(split_fields(line, dialect)) for line in lines}
         if len(widths) == 1 and widths != {1}:
-            return Header(header_names(lines[0], written), 0, written)
+            return Header(header_names(lines[0], dialect), 0, dialect)
     return first
 
 
@@ -96,10 +100,12 @@ def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[s
     """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
     plain = [_normalize_name(name) for name in names]
     wanted = {_normalize_name(name): name for name in sorted(known) if name not in names}
-    return [
-        wanted[key] if key in wanted and name not in known and plain.count(key) == 1 else name
-        for name, key in zip(names, plain, strict=True)
-    ]
+
+    matched = []
+    for name, key in zip(names, plain, strict=True):
+        is_variant = key in wanted and name not in known and plain.count(key) == 1
+        matched.append(wanted[key] if is_variant else name)
+    return matched
 
 
 def _normalize_name(name: str) -> str:

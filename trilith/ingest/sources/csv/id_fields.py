@@ -40,15 +40,20 @@ class IdColumns(NamedTuple):
         data = data.replace(b"\r\n", b"\n") if b"\r" in data else data
         if not ids or not delimiter.isascii() or b"\r" in data or data.startswith(codecs.BOM_UTF8):
             return None
+
+        # `cuts` has the position of each delimiter and newline, after a -1 for the start of the text.
         text = np.frombuffer(data, np.uint8)
         size = n * len(fields)
         cuts = np.empty(1 + size + LANES, np.int32)
         if find_field_ends(text, ord(delimiter), 0, cuts[1:]) != size:
             return None
-        cuts[0], cuts = -1, cuts[: size + 1]
+        cuts[0] = -1
+        cuts = cuts[: size + 1]
         lines = cuts[:: len(fields)] + 1
         if (text[lines[1:] - 1] != ord("\n")).any():
             return None
+
+        # Field f of record r is text[before[r, f] + 1 : ends[r, f]].
         before = cuts[:-1].reshape(n, -1)
         ends = cuts[1:].reshape(n, -1)
         if quote and ord(quote) in data:
@@ -58,15 +63,19 @@ class IdColumns(NamedTuple):
                 return None  # quotes enclose a delimiter, a newline or another quote
             before = before + is_quoted
             ends = ends - is_quoted
-        out = np.empty((len(ids), n), np.uint64)
+
+        identities = np.empty((len(ids), n), np.uint64)
         known = aliases(self.missing)
-        places = np.array([*ids.values()])
+        id_fields = np.array([*ids.values()])
         missing = np.uint64(MISSING_IDENTITY)
-        if not compute_field_ids(text, before, ends, places, missing, known, out):
+        if not compute_field_ids(text, before, ends, id_fields, missing, known, identities):
             return None
-        columns = dict(zip(ids, map(arrow_array, out.view(np.int64)), strict=True))
-        for name, at in ((name, fields.index(name)) for name in select if name not in ids):
-            columns[name] = _substrings(data, before[:, at] + 1, ends[:, at])
+
+        columns = dict(zip(ids, map(arrow_array, identities.view(np.int64)), strict=True))
+        for name in select:
+            if name not in ids:
+                field = fields.index(name)
+                columns[name] = _substrings(data, before[:, field] + 1, ends[:, field])
         return columns | {line_column_name(delimiter, quote, ids): _string_array(lines, data)}
 
 
@@ -81,26 +90,32 @@ def skim_fields(
     # Arrow drops a byte order mark from the first record that it is given.
     if not (delimiter + (quote or "")).isascii() or (b"\xef" in data and codecs.BOM_UTF8 in data):
         return None
+
+    # `cuts` is as in IdColumns.parse(), and `newlines` has the indices of the cuts that separate records.
     text = np.frombuffer(data, np.uint8)
     width = len(fields)
     cuts = np.empty(n * (width + 1) + 2 * LANES, np.int32)
     count = find_field_ends(text, ord(delimiter), ord(mark), cuts[1:])
-    cuts[0], lasts = -1, np.arange(n + 1) * width
-    if count != n * width or (text[cuts[lasts]] != ord("\n")).any():
-        lasts = np.flatnonzero(text[cuts[: count + 1]] == ord("\n"))
-    is_valid = np.diff(lasts) == width
-    if len(is_valid) != n or not is_valid.any() or cuts[lasts[-1]] != len(text) - 1:
+    cuts[0] = -1
+    newlines = np.arange(n + 1) * width  # correct if every record has all fields
+    if count != n * width or (text[cuts[newlines]] != ord("\n")).any():
+        newlines = np.flatnonzero(text[cuts[: count + 1]] == ord("\n"))
+    is_valid = np.diff(newlines) == width
+    if len(is_valid) != n or not is_valid.any() or cuts[newlines[-1]] != len(text) - 1:
         return None
+
     columns = dict[str, Any].fromkeys(select, pa.nulls(int(is_valid.sum())))
-    for name in filter(fields.__contains__, select):
-        at = lasts[:-1][is_valid] + fields.index(name)
-        begins = cuts[at] + 1
-        ends = cuts[at + 1]
+    for name in select:
+        if name not in fields:
+            continue
+        preceding_cuts = newlines[:-1][is_valid] + fields.index(name)
+        begins = cuts[preceding_cuts] + 1
+        ends = cuts[preceding_cuts + 1]
         ends -= text.take(ends - 1) == ord("\r")
         is_quoted = text.take(begins) == ord(mark)
         values = _substrings(data, begins + is_quoted, ends - is_quoted)
         columns[name] = pc.replace_substring(values, 2 * mark, mark) if is_quoted.any() else values
-    return columns, _string_array(cuts[lasts] + 1, data), is_valid
+    return columns, _string_array(cuts[newlines] + 1, data), is_valid
 
 
 def warm_up_id_fields() -> None:

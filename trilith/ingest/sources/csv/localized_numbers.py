@@ -27,8 +27,12 @@ _PLAIN = r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$"
 CHECKED_RECORDS = 1_000
 # Classifies a number by its commas and dots. The first match applies.
 _KINDS = re.compile(
-    r"\s*[-+]?(?:(?P<comma>\d{1,3}(?:\.\d{3})+,\d*|\d+,(?:\d{1,2}|\d{4,}))|(?P<groups>[1-9]\d{0,2}(?:\.\d{3})+)"
-    r"|(?P<small>\d{1,3})|(?P<plain>\d+|\d*\.\d+|\d+\.\d*))\s*"
+    r"\s*[-+]?(?:"
+    r"(?P<comma>\d{1,3}(?:\.\d{3})+,\d*|\d+,(?:\d{1,2}|\d{4,}))"  # 1.234,5 or 12,50
+    r"|(?P<groups>[1-9]\d{0,2}(?:\.\d{3})+)"  # 1.234, which is ambiguous
+    r"|(?P<small>\d{1,3})"  # 123, which needs no separator
+    r"|(?P<plain>\d+|\d*\.\d+|\d+\.\d*)"  # 1234 or 1.5
+    r")\s*"
 )
 # Fewer numbers with dot groups are inconclusive.
 _LEAST_GROUPS = 8
@@ -59,19 +63,22 @@ class NumberNormalizer:
     rejected.
     """
 
-    def __init__(self, columns: Collection[str], marks: NumberSeparators) -> None:
+    def __init__(self, columns: Collection[str], separators: NumberSeparators) -> None:
         self._columns = columns
-        self._marks = marks
-        self._decimal = marks.decimal or ("," if marks.thousands == "." else ".")
-        self._is_plain = marks.thousands is None and self._decimal == "."
-        decimal = re.escape(self._decimal)
-        self._thousands = (
-            ""
-            if marks.thousands is None
-            else _ALIKE.get(marks.thousands, re.escape(marks.thousands))
-        )
-        groups = rf"\d{{1,3}}(?:{self._thousands}\d{{2,3}})*{self._thousands}\d{{3}}|"
-        self._pattern = rf"^\s*[-+]?(?:{groups if self._thousands else ''}\d*)(?:{decimal}\d*)?(?:[eE][-+]?\d+)?\s*$"
+        self._marks = separators
+        self._decimal = separators.decimal or ("," if separators.thousands == "." else ".")
+        self._is_plain = separators.thousands is None and self._decimal == "."
+
+        # Regular expressions for the thousands separator and for a whole number in this format.
+        self._thousands = ""
+        integer = r"\d*"
+        if separators.thousands is not None:
+            self._thousands = _ALIKE.get(separators.thousands, re.escape(separators.thousands))
+        if self._thousands:  # inner groups have two digits in India
+            grouped = rf"\d{{1,3}}(?:{self._thousands}\d{{2,3}})*{self._thousands}\d{{3}}"
+            integer = f"{grouped}|{integer}"
+        fraction = rf"{re.escape(self._decimal)}\d*"
+        self._pattern = rf"^\s*[-+]?(?:{integer})(?:{fraction})?(?:[eE][-+]?\d+)?\s*$"
 
     def normalize(self, chunk: EventChunk) -> EventChunk:
         """Return the chunk with normalized numbers."""
@@ -100,19 +107,22 @@ class NumberNormalizer:
     def _normalize_column(self, column: ArrowArray) -> ArrowArray:
         if not pa.types.is_string(column.type):
             return column
+
         plain = bare = pc.replace_substring_regex(column, CURRENCY, "")
         if self._thousands:
             plain = pc.replace_substring_regex(plain, self._thousands, "")
         plain = pc.replace_substring(plain, self._decimal, ".")
-        is_other = pc.match_substring_regex(column, _PLAIN)
+
+        # A plain number that does not fit the format would be misread. Appending the reason makes it invalid.
+        looks_plain = pc.match_substring_regex(column, _PLAIN)
         reported = rf"\0 (the decimal sign is {self._decimal})"
-        other = pc.replace_substring_regex(column, "^.*$", reported)
-        found: ArrowArray = pc.if_else(
+        spoiled = pc.replace_substring_regex(column, "^.*$", reported)
+        normalized: ArrowArray = pc.if_else(
             pc.match_substring_regex(bare, self._pattern),
             plain,
-            pc.if_else(is_other, other, column),
+            pc.if_else(looks_plain, spoiled, column),
         )
-        return found
+        return normalized
 
 
 def _separator_advice(texts: list[str]) -> str | None:
@@ -120,12 +130,13 @@ def _separator_advice(texts: list[str]) -> str | None:
     kinds: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for text in texts:
-        found = _KINDS.fullmatch(text)
-        if found is not None and found.lastgroup is not None:
-            kinds[found.lastgroup] += 1
-            examples.setdefault(found.lastgroup, text.strip())
-    if kinds["plain"] and any("." in text for text in texts if _is_plain_fraction(text)):
+        match = _KINDS.fullmatch(text)
+        if match is not None and match.lastgroup is not None:
+            kinds[match.lastgroup] += 1
+            examples.setdefault(match.lastgroup, text.strip())
+    if kinds["plain"] and any(map(_is_plain_fraction, texts)):
         return None
+
     commas = kinds["comma"]
     groups = kinds["groups"]
     if commas and (groups or 2 * commas >= len(texts)):
@@ -133,6 +144,8 @@ def _separator_advice(texts: list[str]) -> str | None:
             f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, if dots "
             "separate thousands, source.thousands: '.'"
         )
+
+    # Numbers that are written without trailing zeros, such as 12, would not include a fraction such as 1.250.
     ends_in_zero = any(text.strip().endswith("0") for text in texts if "." in text)
     if groups >= _LEAST_GROUPS and kinds["small"] > 1 and not kinds["plain"] and ends_in_zero:
         return (
@@ -143,5 +156,5 @@ def _separator_advice(texts: list[str]) -> str | None:
 
 
 def _is_plain_fraction(text: str) -> bool:
-    found = _KINDS.fullmatch(text)
-    return found is not None and found.lastgroup == "plain" and "." in text
+    match = _KINDS.fullmatch(text)
+    return match is not None and match.lastgroup == "plain" and "." in text

@@ -61,12 +61,10 @@ class ConstantColumnsReader:
         self._select = None if select is None else frozenset(select)
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        own = self._reader.columns(file)
-        return (
-            [*own, *(name for name in hive_partition_scalars(file) if name not in own)]
-            if own
-            else own
-        )
+        stored = self._reader.columns(file)
+        if not stored:
+            return stored
+        return [*stored, *(name for name in hive_partition_scalars(file) if name not in stored)]
 
     def head(self, file: DataFile) -> EventChunk | None:
         chunk = self._reader.head(file)
@@ -79,10 +77,10 @@ class ConstantColumnsReader:
         return map_stream(partial(_with_constants, constants=wanted), chunks) if wanted else chunks
 
     def _selected_constants(self, file: DataFile) -> Constants:
-        found = hive_partition_scalars(file)
-        if self._select is None or not found:
-            return found
-        return {name: value for name, value in found.items() if name in self._select}
+        constants = hive_partition_scalars(file)
+        if self._select is None or not constants:
+            return constants
+        return {name: value for name, value in constants.items() if name in self._select}
 
 
 def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:

@@ -34,6 +34,9 @@ _WORKING_NAME = re.compile(
     r"(\.|beam-temp-|temp-beam-).*|_[^=]*|[^=]*\.(tmp|inprogress)|.*(\._COPYING_|_\$folder\$)"
 )
 _CODEC_OF_SUFFIX: dict[str, Codec] = {".gz": "gzip", ".zst": "zstd"}
+_CRC32C_POLYNOMIAL = 0x82F63B78  # with its bits reversed
+# TFRecord rotates each checksum right by 15 bits, and adds this number.
+_CRC_MASK_DELTA = 0xA282EAD8
 # The errors that fsspec, its back ends and the decompressors raise for unreadable data.
 READ_ERRORS = (OSError, EOFError, zlib.error, pa.ArrowException, ValueError)
 
@@ -106,8 +109,8 @@ class DataFile:
     def format_suffix(self) -> str:
         """The format suffix, such as ".csv" for "a.csv.gz", "a.csv.1" or "a.csv-0-of-9". It may be empty."""
         bare = [re.sub(r"(-of)?[-_]\d.*", "", suffix) for suffix in self.suffixes]
-        telling = [end for end in bare if end not in _CODEC_OF_SUFFIX and not end[1:].isdecimal()]
-        return telling[-1] if telling else ""
+        formats = [end for end in bare if end not in _CODEC_OF_SUFFIX and not end[1:].isdecimal()]
+        return formats[-1] if formats else ""
 
     def open(self) -> BinaryIO:
         """Open the file for seekable binary reading. Raises SourceError, or MovedError if it is gone."""
@@ -133,10 +136,10 @@ class DataFile:
 
     def find_sibling(self, name: str) -> DataFile | None:
         """Return the plain or compressed file called `name` in the same folder, or None."""
-        for found in (name, *(name + suffix for suffix in _CODEC_OF_SUFFIX)):
-            path = str(PurePosixPath(self.path).with_name(found))
+        for spelling in (name, *(name + suffix for suffix in _CODEC_OF_SUFFIX)):
+            path = str(PurePosixPath(self.path).with_name(spelling))
             if self.filesystem.isfile(path):
-                return DataFile(_escape_surrogates(found), path, self.filesystem)
+                return DataFile(_escape_surrogates(spelling), path, self.filesystem)
         return None
 
 
@@ -172,10 +175,12 @@ def is_local(file: DataFile) -> bool:
 def is_tfrecord(head: bytes) -> bool:
     """Return whether bytes begin like a TFRecord, with a length and its masked CRC-32C."""
     crc = int.from_bytes(head[:8], "little") ^ 0xFFFFFFFF
-    for _ in range(64):
-        crc = crc >> 1 ^ (crc & 1) * 0x82F63B78
+    for _ in range(64):  # each bit of the length
+        crc = (crc >> 1) ^ ((crc & 1) * _CRC32C_POLYNOMIAL)
     crc ^= 0xFFFFFFFF
-    return head[8:12] == ((crc >> 15 | crc << 17) + 0xA282EAD8).to_bytes(8, "little")[:4]
+
+    masked = ((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) & 0xFFFFFFFF
+    return head[8:12] == masked.to_bytes(4, "little")
 
 
 def would_include(url: str, file: Path) -> bool:
@@ -183,40 +188,49 @@ def would_include(url: str, file: Path) -> bool:
     filesystem, root = resolve_filesystem(url)
     if not isinstance(filesystem, LocalFileSystem):
         return False
-    path, own = (Path(os.path.normpath(path)) for path in (file.absolute(), root))
-    if own.is_dir():
-        return own in path.parents and _is_finished(str(path), str(own))
-    if own.exists() or not _GLOB_SIGNS & set(root):
-        return path == own
+
+    path = Path(os.path.normpath(file.absolute()))
+    source = Path(os.path.normpath(root))
+    if source.is_dir():
+        return source in path.parents and _is_finished(str(path), str(source))
+    if source.exists() or not _GLOB_SIGNS & set(root):
+        return path == source
     # In fnmatch, a star also matches slashes.
-    is_as_deep = "**" in root or len(path.parts) == len(own.parts)
-    return is_as_deep and fnmatchcase(str(path), str(own)) and _is_finished(str(path), str(own))
+    is_as_deep = "**" in root or len(path.parts) == len(source.parts)
+    return (
+        is_as_deep and fnmatchcase(str(path), str(source)) and _is_finished(str(path), str(source))
+    )
 
 
 def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     if not isinstance(filesystem, LocalFileSystem):
         filesystem.invalidate_cache()  # other processes write there
+
     if filesystem.isdir(root):
         base = root
         paths = filesystem.find(root)
         if tables := find_tables_by_log(paths):
             _reject_lake_tables(url, filesystem, root, tables)
-        nothing = "this folder holds no files; wait for the data, or point to another folder"
+        empty_message = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
         base = root.rpartition("/")[0]
         paths = [root]
-        nothing = ""
+        empty_message = ""
     elif _GLOB_SIGNS & set(root):
         base, paths = _expand_glob(filesystem, root)
         if tables := find_enclosing_tables(filesystem, paths):
             _reject_lake_tables(url, filesystem, root, tables)
-        nothing = "no file matches this pattern; check the path, or quote it in the shell"
+        empty_message = "no file matches this pattern; check the path, or quote it in the shell"
     else:
         raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
-    if not (finished := [path for path in paths if _is_finished(path, root)]):
+
+    finished = [path for path in paths if _is_finished(path, root)]
+    if not finished:
         if paths:
-            nothing += f" (temporary and marker files such as {_display_url(paths[0])} are ignored)"
-        raise SourceError(_display_url(url), 0, nothing)
+            empty_message += (
+                f" (temporary and marker files such as {_display_url(paths[0])} are ignored)"
+            )
+        raise SourceError(_display_url(url), 0, empty_message)
     return [
         DataFile(_escape_surrogates(_relative_path(path, base)), path, filesystem)
         for path in sorted(finished)
@@ -259,13 +273,14 @@ def _expand_glob(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
     if not isinstance(filesystem, LocalFileSystem):
         paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
         return prefix.rpartition("/")[0], paths
+
     # Folders that exist under their literal name are not treated as patterns.
     base, *rest = PurePosixPath(pattern).parts
     while len(rest) > 1 and Path(base, rest[0]).exists():
         base = str(Path(base, rest.pop(0)))
     # Path.glob rejects "a**b", which is harmless here.
-    found = glob(str(PurePosixPath(*rest)), root_dir=base, recursive=True)  # noqa: PTH207
-    paths = [str(PurePosixPath(base, name)) for name in found]
+    names = glob(str(PurePosixPath(*rest)), root_dir=base, recursive=True)  # noqa: PTH207
+    paths = [str(PurePosixPath(base, name)) for name in names]
     return base, [path for path in paths if Path(path).is_file()]
 
 
@@ -286,7 +301,9 @@ def _is_finished(path: str, root: str) -> bool:
     names = path.split("/")
     patterns = root.split("/")
     shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
-    return all(
-        any(_WORKING_NAME.fullmatch(part) and fnmatchcase(name, part) for part in patterns[shared:])
-        for name in filter(_WORKING_NAME.fullmatch, names[shared:])
-    )
+
+    for name in filter(_WORKING_NAME.fullmatch, names[shared:]):
+        explicit_patterns = filter(_WORKING_NAME.fullmatch, patterns[shared:])
+        if not any(fnmatchcase(name, pattern) for pattern in explicit_patterns):
+            return False
+    return True

@@ -71,14 +71,14 @@ class Fingerprint:
     def from_prefixes(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
         """Yield the fingerprint of head[:n] for each n <= len(head) in the ascending `lengths`."""
         hashed = xxhash.xxh3_64()
-        at = 0
+        hashed_bytes = 0
         lines_end = _second_line_end(head)
         of_lines = _first_lines_digest(head)
         for length in lengths:
             if length > len(head):
                 return
-            hashed.update(memoryview(head)[at:length])
-            at = length
+            hashed.update(memoryview(head)[hashed_bytes:length])
+            hashed_bytes = length
             lines = of_lines if length >= lines_end else _first_lines_digest(head[:length])
             yield cls(lines + hashed.hexdigest()[: 12 - _LINES_DIGITS], length)
 
@@ -110,10 +110,10 @@ class KnownFile(DataFile):
 
 def parse_partition_name(partition: str) -> tuple[str, Fingerprint | None]:
     """Split a partition name into the file name and the fingerprint, which is None if absent."""
-    found = _NAME.fullmatch(partition)
-    if found is None:
+    match = _NAME.fullmatch(partition)
+    if match is None:
         return partition, None
-    return found["name"], Fingerprint(found["digest"], int(found["length"] or HEAD_BYTES))
+    return match["name"], Fingerprint(match["digest"], int(match["length"] or HEAD_BYTES))
 
 
 def read_head(file: DataFile) -> bytes:
@@ -144,11 +144,15 @@ def read_blocks(file: DataFile) -> Iterator[bytes]:
 def detect_codec(raw: BinaryIO, named: Codec | None) -> Codec | None:
     """Return the codec of a TFRecord file, whose name rarely shows it, or else `named`. Rewinds `raw`."""
     with suppress(*READ_ERRORS):
-        start, inflater = raw.read(1_024), zlib.decompressobj(47)  # GZIP or ZLIB, like Arrow's gzip
+        start = raw.read(1_024)
         raw.seek(0)
         if is_tfrecord(start):
             return None
-        if is_tfrecord(head := inflater.decompress(start, 12)) or (inflater.eof and not head):
+
+        inflater = zlib.decompressobj(32 + zlib.MAX_WBITS)  # GZIP or ZLIB, like Arrow's gzip
+        header = inflater.decompress(start, 12)
+        is_empty = inflater.eof and not header
+        if is_tfrecord(header) or is_empty:
             return "gzip"
     return named
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.stream.events import EventChunk
 
+# FILE[~shuffled-SEED-RUN-MIXES-SLATE[-TIME]]~FIRST-[END], in which the column names are hexadecimal.
 _NAME = re.compile(
     r"(?P<file>.*?)(~shuffled-(?P<seed>[0-9]+)-(?P<run>[0-9]+)-(?P<mixes>[01])-(?P<slate>([0-9a-f]{2})*)"
     r"(-(?P<time>([0-9a-f]{2})+))?)?~(?P<first>[0-9]+)-(?P<end>[0-9]*)",
@@ -66,17 +67,21 @@ class FilePart:
 
     @classmethod
     def from_name(cls, partition: str) -> Self:
-        found = _NAME.fullmatch(partition)
-        if found is None:
+        match = _NAME.fullmatch(partition)
+        if match is None:
             return cls(partition)
-        end = int(found["end"]) if found["end"] else None
+
+        end = int(match["end"]) if match["end"] else None
         order = None
-        if found["seed"]:
-            names = (bytes.fromhex(found[key] or "") for key in ("slate", "time"))
-            slate, time = (name.decode(errors="replace") or None for name in names)
-            seed, run, mixes = map(int, found.group("seed", "run", "mixes"))
-            order = RecordOrder(seed, run, bool(mixes), slate, time)
-        return cls(found["file"], int(found["first"]), end, order)
+        if match["seed"]:
+            order = RecordOrder(
+                seed=int(match["seed"]),
+                run=int(match["run"]),
+                mixes_files=match["mixes"] == "1",
+                slate=_decode_column_name(match["slate"]),
+                time=_decode_column_name(match["time"]),
+            )
+        return cls(match["file"], int(match["first"]), end, order)
 
     @property
     def is_whole_file(self) -> bool:
@@ -85,10 +90,14 @@ class FilePart:
 
     @property
     def name(self) -> str:
+        if self.is_whole_file:
+            return self.file
         end = "" if self.end is None else self.end
-        return (
-            self.file if self.is_whole_file else f"{self.file}{self.order or ''}~{self.first}-{end}"
-        )
+        return f"{self.file}{self.order or ''}~{self.first}-{end}"
+
+
+def _decode_column_name(hexadecimal: str | None) -> str | None:
+    return bytes.fromhex(hexadecimal).decode(errors="replace") if hexadecimal else None
 
 
 def in_file_order(partition: str) -> str:
@@ -102,7 +111,7 @@ def in_file_order(partition: str) -> str:
 
 def count_complete_records(reader: Reader, file: DataFile) -> int:
     """Return a file's record count, without a last record that is still incomplete. Raises SourceError."""
-    end = max(0, count_records(lambda at: reader.read(file, at), default=0) - 1)
+    end = max(0, count_records(lambda offset: reader.read(file, offset), default=0) - 1)
     for chunk in reader.read(file, end):
         end = chunk.span.end
     return end
@@ -128,10 +137,10 @@ def unsorted_file_parts(
     file: str, known: Iterable[FilePart], learned: Mapping[str, int]
 ) -> Sequence[FilePart]:
     """Return the record ranges to read from an unsorted file: unfinished ones, then the rest of the file."""
-    closed, last = _split_bounded_and_open(known)
-    if last is None:
-        last = FilePart(file, max((part.end or 0 for part in closed), default=0))
-    return [*_unfinished_parts(closed, learned), last]
+    closed, open_part = _split_bounded_and_open(known)
+    if open_part is None:
+        open_part = FilePart(file, max((part.end or 0 for part in closed), default=0))
+    return [*_unfinished_parts(closed, learned), open_part]
 
 
 def sorted_file_parts(
@@ -145,26 +154,31 @@ def sorted_file_parts(
 
     `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
     """
-    closed, last = _split_bounded_and_open(known)
+    closed, open_part = _split_bounded_and_open(known)
     end = max((part.end or 0 for part in closed), default=0)
-    if last is not None:
-        done = learned.get(last.name, 0)
-        if not done or not was_learned_in_place(last, done):
-            return [*_unfinished_parts(closed, learned), last]
-        end = last.first + done
-    counter = count()
-    if counter > end or not closed or last is not None:
-        return [*_unfinished_parts(closed, learned), FilePart(file, end, max(counter, end))]
-    return _unfinished_parts(closed, learned) or closed[-1:]
+    unfinished = _unfinished_parts(closed, learned)
+
+    # If an earlier run read the rest of the file unsorted, only the records after its offset are sorted.
+    if open_part is not None:
+        trained = learned.get(open_part.name, 0)
+        if not trained or not was_learned_in_place(open_part, trained):
+            return [*unfinished, open_part]
+        end = open_part.first + trained
+
+    records = count()
+    if records > end or not closed or open_part is not None:
+        return [*unfinished, FilePart(file, end, max(records, end))]
+    return unfinished or closed[-1:]  # a finished file still has one partition
 
 
 def _split_bounded_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
+    """Return the bounded parts in order, and the open-ended part unless a bounded one has superseded it."""
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
-    last = next((part for part in reversed(parts) if part.end is None), None)
-    if last is not None and any(part.first >= last.first for part in closed):
-        last = None
-    return closed, last
+    open_part = next((part for part in reversed(parts) if part.end is None), None)
+    if open_part is not None and any(part.first >= open_part.first for part in closed):
+        open_part = None
+    return closed, open_part
 
 
 def _unfinished_parts(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePart]:
@@ -187,11 +201,9 @@ class PartReader:
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         part = FilePart.from_name(file.partition)
-        return (
-            self._reader.read(file, begin)
-            if part.is_whole_file
-            else self._read_part(file, part, begin)
-        )
+        if part.is_whole_file:
+            return self._reader.read(file, begin)
+        return self._read_part(file, part, begin)
 
     def _read_part(self, file: DataFile, part: FilePart, begin: int) -> Iterator[EventChunk]:
         size = None if part.end is None else part.end - part.first
@@ -199,13 +211,14 @@ class PartReader:
             if begin > size:
                 raise CutShortError(file.partition, begin, str(file), size)
             return
+
         try:
             for chunk in self._reader.read(file, part.first + begin):
-                found = _shift_offsets(chunk, part.first)
-                if size is not None and found.span.end >= size:
-                    yield found.slice_offsets(found.span.begin, size)
+                shifted = _shift_offsets(chunk, part.first)
+                if size is not None and shifted.span.end >= size:
+                    yield shifted.slice_offsets(shifted.span.begin, size)
                     return
-                yield found
+                yield shifted
         except CutShortError as error:
             n_read = max(0, error.records - part.first)
             raise CutShortError(file.partition, begin, str(file), n_read) from error

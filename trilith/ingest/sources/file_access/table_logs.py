@@ -9,9 +9,13 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-DELTA, ICEBERG, HUDI = "a Delta table", "an Iceberg table", "a Hudi table"
+DELTA = "a Delta table"
+ICEBERG = "an Iceberg table"
+HUDI = "a Hudi table"
 # The name of each format's log folder.
-DELTA_LOG, _HUDI_LOG, ICEBERG_LOG = "_delta_log", ".hoodie", "metadata"
+DELTA_LOG = "_delta_log"
+ICEBERG_LOG = "metadata"
+_HUDI_LOG = ".hoodie"
 ICEBERG_SUFFIXES = (".metadata.json", ".metadata.json.gz")
 # The folder of an Iceberg table's data files, next to its log folder.
 ICEBERG_DATA = "data"
@@ -21,15 +25,15 @@ _MOST_FOLDERS = 32
 
 def find_tables_by_log(paths: Iterable[str]) -> dict[str, str]:
     """Return the folder and format of each table whose log is among these files."""
-    found = {}
+    formats = {}
     for path in paths:
         if f"/{DELTA_LOG}/" in path:
-            found[path.partition(f"/{DELTA_LOG}/")[0]] = DELTA
+            formats[path.partition(f"/{DELTA_LOG}/")[0]] = DELTA
         elif f"/{_HUDI_LOG}/" in path:
-            found[path.partition(f"/{_HUDI_LOG}/")[0]] = HUDI
+            formats[path.partition(f"/{_HUDI_LOG}/")[0]] = HUDI
         elif path.endswith(ICEBERG_SUFFIXES) and f"/{ICEBERG_LOG}/" in path:
-            found[path.rpartition(f"/{ICEBERG_LOG}/")[0]] = ICEBERG
-    return found
+            formats[path.rpartition(f"/{ICEBERG_LOG}/")[0]] = ICEBERG
+    return formats
 
 
 def table_format(filesystem: Any, folder: str) -> str | None:
@@ -54,10 +58,11 @@ def find_enclosing_tables(filesystem: Any, paths: Iterable[str]) -> dict[str, st
     folders: dict[str, None] = {}
     for folder in dict.fromkeys(path.rpartition("/")[0] for path in paths):
         parts = PurePosixPath(folder).parts
-        while parts and "=" in parts[-1]:
+        while parts and "=" in parts[-1]:  # a partition's folder, such as day=2024-01-01
             parts = parts[:-1]
         folders[str(PurePosixPath(*parts))] = None
         if parts[-1:] == (ICEBERG_DATA,):
             folders[str(PurePosixPath(*parts[:-1]))] = None
+
     kinds = {folder: table_format(filesystem, folder) for folder in islice(folders, _MOST_FOLDERS)}
     return {folder: kind for folder, kind in kinds.items() if kind is not None}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from contextlib import closing
 from functools import partial
@@ -37,7 +38,10 @@ _BATCH_ROWS = 65_536
 _BATCH_BYTES = 64 << 20
 # Workers on one machine share the decoding of a Parquet row group by splitting its columns into at most _MOST_PARTS
 # sets. With fewer than _LEAST_SHARED_ROWS rows in the group, sharing would cost more than it saves.
-_MOST_PARTS, _LEAST_SHARED_ROWS = 16, 16_384
+_MOST_PARTS = 16
+_LEAST_SHARED_ROWS = 16_384
+# A worker that skims keeps only a fraction of each chunk. Larger chunks offset the fixed cost of each.
+_SKIMMED_CHUNK_FACTOR = 4
 
 
 class StoredTable(Protocol):
@@ -82,20 +86,21 @@ class ColumnarReader(Reader):
                 stored = self._open_table(file, raw)
                 if stored is None:
                     return ()
+
                 names = column_names(stored.schema)
                 lacking = [name for name in self._select or () if name not in names]
                 if any("." in name for name in lacking):
                     # Keys inside maps and JSON strings can only be found in the rows.
                     _, batch = next(stored.batches(None, 0), (0, None))
-                    names += [] if batch is None else nested_column_names(batch, lacking)
+                    if batch is not None:
+                        names += nested_column_names(batch, lacking)
                 return list(dict.fromkeys(names))
             except READ_ERRORS as error:
                 raise _damaged_file_error(file, 0, error) from error
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        # A worker that passes `skim` keeps only a fraction of each chunk. Larger chunks offset the fixed cost of each.
-        at = begin
-        size = self._chunk_rows * (1 if file.skim is None else 4)
+        offset = begin
+        size = self._chunk_rows * (1 if file.skim is None else _SKIMMED_CHUNK_FACTOR)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._open_table(file, raw)
@@ -103,6 +108,7 @@ class ColumnarReader(Reader):
                     if begin:
                         raise CutShortError(file.partition, begin, str(file), 0)
                     return
+
                 paths = self._column_paths(file, stored.schema)
                 present = None if paths is None else [path for path in paths if path is not None]
                 for first, batch in stored.batches(present, begin):
@@ -112,14 +118,16 @@ class ColumnarReader(Reader):
                         undecodable = {} if is_valid else undecodable_rows(rows)
                         if paths is not None and self._select is not None:
                             rows = project_columns(rows, paths, self._select)
+
                         raw.check_unchanged()
                         chunk = EventChunk.from_rows(file.partition, first + start, rows)
-                        at = chunk.span.end
+                        offset = chunk.span.end
                         yield reject_rows(chunk, undecodable)
+
                 if begin > stored.n_rows:
                     raise CutShortError(file.partition, begin, str(file), stored.n_rows)
             except READ_ERRORS as error:
-                raise _damaged_file_error(file, at, error) from error
+                raise _damaged_file_error(file, offset, error) from error
 
     def _open_table(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
@@ -132,12 +140,14 @@ class ColumnarReader(Reader):
         )
         counts = Counter(schema.names)
         read = counts if paths is None else {path[0] for path in paths if path is not None}
-        if twice := sorted(name for name in read if counts[name] > 1):
+        twice = sorted(name for name in read if counts[name] > 1)
+        if twice:
             raise SourceError(
                 file.partition,
                 0,
                 f"{file} has duplicate column names: {', '.join(twice)}. Rename the duplicates",
             )
+
         if self._select is None or paths is None:
             return None
         if not any(paths):
@@ -176,12 +186,17 @@ class ArrowReader(ColumnarReader):
 
 
 class ParquetTable:
+    """A StoredTable over a Parquet file."""
+
     # Whether the strings of the latest batch are known to be UTF-8.
     is_validated = False
 
     def __init__(self, file: DataFile, raw: IOBase) -> None:
         self._decoding = None if file.skim is None else file.skim.decoding
-        self._version = self._decoding and (file.partition, file.filesystem.ukey(file.path))
+        # Identifies the file's content among the workers that share its decoding.
+        self._version = None
+        if self._decoding is not None:
+            self._version = file.partition, file.filesystem.ukey(file.path)
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
@@ -200,8 +215,8 @@ class ParquetTable:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         columns = parquet_columns(self.schema, paths)
         for number, first, group in self.row_groups(begin):
-            n = rows_per_batch(group.num_rows, group.total_byte_size)
-            decode = partial(self._file.iter_batches, n, [number])
+            batch_rows = rows_per_batch(group.num_rows, group.total_byte_size)
+            decode = partial(self._file.iter_batches, batch_rows, [number])
             shared = self._read_shared(decode, number, group.num_rows, columns or [])
             self.is_validated = shared is not None
             for batch in decode(columns) if shared is None else shared.to_batches():
@@ -220,18 +235,19 @@ class ParquetTable:
             return None
 
         def decode_fields(fields: Sequence[str]) -> Iterator[pa.RecordBatch]:
-            own = [name for name in columns if name.partition(".")[0] in fields]
+            wanted_columns = [name for name in columns if name.partition(".")[0] in fields]
             try:
-                for batch in decode(own, use_threads=False):
+                for batch in decode(wanted_columns, use_threads=False):
                     batch.validate(full=True)
                     yield batch
             except OSError as error:  # shared decoding would mistake it for a TMPDIR failure
                 raise pa.ArrowInvalid(str(error)) from error
 
         fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))
-        step = -(-len(fields) // _MOST_PARTS)
+        step = math.ceil(len(fields) / _MOST_PARTS)
         parts = [
-            partial(decode_fields, fields[at : at + step]) for at in range(0, len(fields), step)
+            partial(decode_fields, fields[offset : offset + step])
+            for offset in range(0, len(fields), step)
         ]
         return self._decoding.read((self._version, self.n_rows, group, columns), rows, parts)
 
@@ -294,6 +310,7 @@ class _ArrowTable:
         wanted = range(len(names)) if paths is None else {names.index(path[0]) for path in paths}
         whole = self._open_reader(sorted(wanted))
         narrow = self._open_reader([0])  # one column is enough to count the rows before `begin`
+
         for i in range(whole.num_record_batches):
             first = self.n_rows
             batch = (narrow if first < begin else whole).get_batch(i)
@@ -305,11 +322,11 @@ class _ArrowTable:
         return pa.ipc.open_file(self._raw, options=pa.ipc.IpcReadOptions(included_fields=fields))
 
 
-def _damaged_file_error(file: DataFile, at: int, error: Exception) -> SourceError:
+def _damaged_file_error(file: DataFile, offset: int, error: Exception) -> SourceError:
     if isinstance(error, FileChangedError):
-        return read_error(file, at, error)
+        return read_error(file, offset, error)
     return SourceError(
         file.partition,
-        at,
+        offset,
         f"{file} is damaged or incomplete: {error}. Download or write the file again",
     )

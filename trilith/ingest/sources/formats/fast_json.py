@@ -61,6 +61,7 @@ def _has_one_object_per_line(data: bytes) -> bool:
         objects = len(_check_objects(data))
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return False
+
     raw = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(raw == _NEWLINE)
     lasts = ends - 1 - (raw[ends - 1] == _RETURN)
@@ -75,8 +76,9 @@ def _matches_general_parser(column: Any) -> bool:
         return bool(column.type == pa.null())
     if column.type != pa.float64():
         return True
+
+    # The general parser keeps integers as such, which matters if all values are whole, or one is large or -0.
     values = column.drop_null().to_numpy()
     has_fraction = (values != np.floor(values)).any()
-    return bool(
-        has_fraction and np.abs(values).max() < _EXACT and not np.signbit(values[values == 0]).any()
-    )
+    has_negative_zero = np.signbit(values[values == 0]).any()
+    return bool(has_fraction and np.abs(values).max() < _EXACT and not has_negative_zero)

@@ -22,14 +22,19 @@ if TYPE_CHECKING:
 
 # The number of records to sample for member names.
 _NAMED_RECORDS = 1_000
+# Objects with no more distinct keys than this are taken for records with fixed fields.
+_MOST_FIXED_FIELDS = 8
 
 
 def _are_maps(values: Sequence[object]) -> bool:
     """Return whether objects map IDs to numbers. Unlike field names, each object has few of the IDs."""
     maps = [value for value in values if value and isinstance(value, dict)]
     types = {type(number) for value in maps for number in value.values() if number is not None}
-    ids = len({name for value in maps for name in value})
-    return types <= {int, float} and ids > 8 and ids * len(maps) > 2 * sum(map(len, maps))
+    distinct_keys = len({name for value in maps for name in value})
+    if not types <= {int, float} or distinct_keys <= _MOST_FIXED_FIELDS:
+        return False
+    mean_keys = sum(map(len, maps)) / len(maps)
+    return mean_keys < distinct_keys / 2
 
 
 class JsonLinesReader:
@@ -66,21 +71,23 @@ class JsonLinesReader:
             text = next(records.read(0, _NAMED_RECORDS), None)
             values = map(parse_object_leniently, text.data.split(b"\n") if text else ())
             objects = [value for value in values if isinstance(value, dict)]
+
         nested = {name for value in objects for name in value if isinstance(value[name], dict)}
         if self._select is None:
             maps = [name for name in sorted(nested) if _are_maps([o.get(name) for o in objects])]
+            # A null in place of each map keeps its keys from being listed as members.
             objects = [value | dict.fromkeys(maps) for value in objects]
+
         names = [name for value in objects for name in member_names(value)]
-        return list(dict.fromkeys(names + sorted(nested.intersection(self._select or ()))))
+        selected_objects = sorted(nested.intersection(self._select or ()))
+        return list(dict.fromkeys(names + selected_objects))
 
     def head(self, file: DataFile) -> EventChunk | None:
         with RecordScanner(file, self._framing, block_bytes=PREVIEW_BYTES) as records:
             text = next(records.read(0, PREVIEWED_RECORDS), None)
-            return (
-                None
-                if text is None or text.is_idle_marker
-                else self._parse_text(file.partition, text)
-            )
+            if text is None or text.is_idle_marker:
+                return None
+            return self._parse_text(file.partition, text)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         with RecordScanner(file, self._framing) as records:

@@ -18,10 +18,17 @@ from trilith.ps.stream import Span
 
 _NUMBER = r"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|nan|NaN)"
 _START = rf"^(?:(?P<label>{_NUMBER})(?:\s+|$))?(?:qid:(?P<qid>[!-~]+)(?:\s+|$))?"
-# A name alone defines its column, so that it has the same meaning in every file.
-COLUMN = re.compile(r"f\d+|(?:field(\d+)_)?(ids|entries|log_entries)")
-# Up to this many indices get a column each. If there are more, only the frequent quantities do.
-_MOST_FLAGS, _MOST_QUANTITIES, _FREQUENT = 32, 300, 0.2
+# A name alone defines its column, so that it has the same meaning in every file:
+# - f3 is the value of index 3, or of field 3 in libffm.
+# - ids lists a line's indices, entries adds their values as weights, and log_entries compresses those.
+# - The prefix field2_ limits such a list to one field.
+COLUMN = re.compile(r"f\d+|(?:field(?P<field>\d+)_)?(?P<list_kind>ids|entries|log_entries)")
+# Flags are indices whose values are all 0 or 1, and quantities are the other indices. Each gets a column of its
+# own, up to these numbers. With more quantities, an index must occur in the share _FREQUENT of the lines.
+_MOST_FLAGS = 32
+_MOST_QUANTITIES = 300
+_FREQUENT = 0.2
+_SAMPLED_LINES = 1_000
 # A weight multiplies an embedding without being standardized, so larger weights are compressed.
 _LARGEST_WEIGHT = 10
 
@@ -37,9 +44,15 @@ class LibsvmReader(Reader):
     def columns(self, file: DataFile) -> Sequence[str]:
         """Return the columns that suit the first lines, and the selected ones, which any line may have."""
         with RecordScanner(file, Framing()) as records:
-            head = next(records.read(0, 1_000), None)
-        names = self.choose_columns(self._parse("", head, ["line"]).columns[0]) if head else []
-        return names and list(dict.fromkeys([*names, *filter(COLUMN.fullmatch, self.select or ())]))
+            head = next(records.read(0, _SAMPLED_LINES), None)
+        if not head:
+            return []
+
+        names = self.choose_columns(self._parse("", head, ["line"]).columns[0])
+        if not names:
+            return []
+        selected = filter(COLUMN.fullmatch, self.select or ())
+        return list(dict.fromkeys([*names, *selected]))
 
     def choose_columns(self, lines: Any) -> list[str]:
         """Return the columns that suit a sample of the column `line`."""
@@ -61,22 +74,27 @@ class LibsvmReader(Reader):
         grammar = rf"{_START}({key}:{_NUMBER}(\s+|$))*$"
         is_valid = np.asarray(pc.match_substring_regex(lines, grammar))
         is_comment = np.asarray(pc.binary_length(lines)) == 0
+
         reason = f"not a line of the form `label {form}:value ...`"
         rejected = text.rejected + [
             RejectedRecord(partition, int(text.offsets[row]), reason, printable_text(written[row]))
             for row in np.flatnonzero(~is_valid)
         ]
         rejected.sort(key=lambda record: record.offset)
-        lines = lines.filter(is_row := is_valid & ~is_comment).cast(pa.string())
+
+        is_row = is_valid & ~is_comment
+        lines = lines.filter(is_row).cast(pa.string())
         columns = dict.fromkeys(names, pa.nulls(len(lines))) | _read_start(lines) | {"line": lines}
         if any(map(COLUMN.fullmatch, names)):
             columns |= _Entries(lines, has_fields=self.has_fields).read_columns(names)
+
         span = Span(partition, text.begin, text.end)
         batch = pa.record_batch(columns).select(names)
         return EventChunk(span, text.offsets[is_row], batch, rejected, int(is_comment.sum()))
 
 
 def _read_start(lines: Any) -> dict[str, Any]:
+    """Return the label and the query ID at the start of each line, or nulls."""
     parts: Any = pc.extract_regex(lines, _START)
     label, qid = (pc.if_else(pc.equal(part, pa.scalar("")), None, part) for part in parts.flatten())
     return {"label": label.cast(pa.float64()), "qid": qid}
@@ -88,12 +106,15 @@ class _Entries:
     def __init__(self, lines: Any, *, has_fields: bool) -> None:
         self._size = len(lines)
         self._has_fields = has_fields
+
+        # Split all tokens at colons. Counted from its end, an entry has its value, its index and its field.
         tokens: Any = pc.ascii_split_whitespace(lines)
         parts: Any = pc.split_pattern(tokens.flatten(), ":")
         texts = parts.flatten()
         edges = parts.offsets.to_numpy()
         is_entry = (np.diff(edges) > 1) & ~np.asarray(pc.starts_with(tokens.flatten(), "qid"))
         ends = edges[1:][is_entry]
+
         self._rows = tokens.value_parent_indices().to_numpy()[is_entry]
         self._values = texts.take(ends - 1).cast(pa.float64()).to_numpy()
         self._indices = texts.take(ends - 2)
@@ -104,28 +125,34 @@ class _Entries:
     def read_columns(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the columns of those distinct `names` that match COLUMN."""
         matches = list(filter(None, map(COLUMN.fullmatch, names)))
-        keys = [match[0][1:] for match in matches if not match[2]]
-        places = pc.index_in(self._keys, pa.array(keys, pa.string())).fill_null(len(keys))
+        columns = {
+            match[0]: self._read_list(match["field"], match["list_kind"])
+            for match in matches
+            if match["list_kind"]
+        }
+
+        # Add each value to sums[key, line]. The last row collects the keys that were not selected.
+        keys = [match[0].removeprefix("f") for match in matches if not match["list_kind"]]
+        key_rows = pc.index_in(self._keys, pa.array(keys, pa.string())).fill_null(len(keys))
         sums = np.zeros((len(keys) + 1, self._size))
-        np.add.at(sums.ravel(), places.to_numpy() * self._size + self._rows, self._values)
-        lists = {match[0]: self._read_list(*match.groups()) for match in matches if match[2]}
-        return lists | {f"f{key}": sums[at] for at, key in enumerate(keys)}
+        np.add.at(sums.ravel(), key_rows.to_numpy() * self._size + self._rows, self._values)
+        return columns | {f"f{key}": sums[row] for row, key in enumerate(keys)}
 
     def choose_columns(self) -> list[str]:
         """Return the columns that cover all entries: numbers for quantities, and lists for the others."""
         encoded = self._indices.dictionary_encode()
         codes = encoded.indices.to_numpy()
         if self._has_fields:
-            return [
-                f"field{field}_{self._list_kind(mask)}" if np.ptp(codes[mask]) else f"f{field}"
-                for field, mask in ((own, self._fields == own) for own in np.unique(self._fields))
-            ]
+            return [self._field_column(field, codes) for field in np.unique(self._fields)]
+
         is_quantity = np.bincount(codes, ~np.isin(self._values, (0, 1))) > 0
         is_dense = is_quantity | ((~is_quantity).sum() <= _MOST_FLAGS)
         if is_quantity.sum() > _MOST_QUANTITIES:
             is_dense &= np.bincount(codes) >= _FREQUENT * self._size
         names = [f"f{key}" for key in sorted(encoded.dictionary.filter(is_dense).tolist(), key=int)]
-        if not (is_sparse := ~is_dense[codes]).any():
+
+        is_sparse = ~is_dense[codes]
+        if not is_sparse.any():
             return names
         if self._list_kind(is_sparse) != "ids":
             return [*names, self._list_kind(slice(None))]
@@ -135,24 +162,38 @@ class _Entries:
             names += [f"field{field}_ids" for field in np.unique(self._fields[is_sparse])]
         return [*names, "ids"]
 
+    def _field_column(self, field: int, codes: Any) -> str:
+        """Return a libffm field's column: a number if it always has the same index, or else a list."""
+        is_in_field = self._fields == field
+        has_one_index = np.ptp(codes[is_in_field]) == 0
+        return f"f{field}" if has_one_index else f"field{field}_{self._list_kind(is_in_field)}"
+
     def _list_kind(self, selection: Any) -> str:
-        if len(values := np.setdiff1d(self._values[selection], [0])) <= 1:
+        """Return the kind of list for some entries. They need no weights if all nonzero values are equal."""
+        values = np.setdiff1d(self._values[selection], [0])
+        if len(values) <= 1:
             return "ids"
         return "log_entries" if (np.abs(values) > _LARGEST_WEIGHT).any() else "entries"
 
     def _offsets(self, rows: Any) -> Any:
+        """Convert the ascending line numbers of entries to the offsets of a list column."""
         return rows.searchsorted(np.arange(self._size + 1))
 
     def _read_list(self, field: str | None, kind: str) -> Any:
-        at = np.flatnonzero(self._fields == int(field) if field else self._values)
-        at = at[np.abs(self._values[at]) > 0]
-        values = self._values[at]
-        offsets = self._offsets(self._rows[at])
+        entries = (
+            np.flatnonzero(self._fields == int(field)) if field else np.arange(len(self._values))
+        )
+        entries = entries[np.abs(self._values[entries]) > 0]  # neither 0 nor NaN
+        values = self._values[entries]
+        offsets = self._offsets(self._rows[entries])
+
         if kind == "log_entries":
             values = np.sign(values) * np.log2(1 + np.abs(values))
         weights: Any = () if kind == "ids" else (":", pa.array(values).cast(pa.string()))
-        texts = pc.binary_join_element_wise("f", self._indices.take(at), *weights, "")
+        texts = pc.binary_join_element_wise("f", self._indices.take(entries), *weights, "")
         texts = pc.replace_substring_regex(texts, r":-?\d+$", r"\0.0")  # f1:2 looks like one ID
+
+        # A field with at most one ID in each line is a plain categorical column.
         if field and kind == "ids" and (np.diff(offsets) <= 1).all():
             return texts.take(pa.array(offsets[:-1], mask=np.diff(offsets) == 0))
         return pa.ListArray.from_arrays(offsets, texts)

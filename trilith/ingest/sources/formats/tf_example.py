@@ -34,22 +34,31 @@ class ExampleParser:
         self._select = None if select is None else list(dict.fromkeys(select))
         # A Struct has the wire format of Features, so these are examples with one name each.
         maps = [Struct(fields={name: Value()}).SerializeToString() for name in select or ()]
-        self._table = _hash_names(*_join([BytesValue(value=m).SerializeToString() for m in maps]))
+        examples = [BytesValue(value=features).SerializeToString() for features in maps]
+        self._table = _hash_names(*_join(examples))
 
     def parse(self, span: Span, offsets: I64, messages: Sequence[bytes]) -> EventChunk:
         return self.parse_spans(span, offsets, *_join(messages))
 
     def parse_spans(self, span: Span, offsets: I64, data: U8, spans: I64, faults: U8) -> EventChunk:
         """Parse the messages at the ranges `spans` (int64[n, 2]), and reject those with a fault."""
-        if (names := self._select) is None:
+        names = self._select
+        if names is None:
             parser = ExampleParser(feature_names(data, spans, faults))
             return parser.parse_spans(span, offsets, data, spans, faults)
+
+        # find_features() locates each feature in each message (`cells`), and adds up its size by type (`sizes`).
+
         # The padding keeps the columns in different cache sets, and the array from being empty.
         cells = np.zeros((len(names) + 1, len(spans) + 8), np.int64)
         sizes = np.zeros((len(names), 4), np.int64)
         find_features(data, spans, faults, self._table, cells, sizes)
-        columns = {n: _read_column(data, cells[i], sizes[i], faults) for i, n in enumerate(names)}
+        columns = {
+            name: _read_column(data, cells[index], sizes[index], faults)
+            for index, name in enumerate(names)
+        }
         batch = pa.record_batch(columns or {"nothing": pa.nulls(len(spans))})
+
         rejected = []
         for row in np.flatnonzero(faults):
             reason = REASONS[faults[row]]
@@ -65,10 +74,13 @@ def feature_names(data: U8, spans: I64, faults: U8) -> list[str]:
     """Return the sorted names in the valid messages, and set the faults of the others."""
     _hash_names(data, spans, faults)  # this table also has the names in invalid messages
     table = _hash_names(data, spans, faults)
-    return sorted(bytes(data[a:b]).decode(errors="replace") for a, b in table[table[:, 1] > 0, 2:])
+    is_used = table[:, 1] > 0
+    name_spans = table[is_used, 2:]
+    return sorted(bytes(data[begin:end]).decode(errors="replace") for begin, end in name_spans)
 
 
 def _join(messages: Sequence[bytes]) -> tuple[U8, I64, U8]:
+    """Return the messages' joined bytes, their ranges in those, and a fault code of 0 for each."""
     data = bytearray().join(messages)
     bounds = np.cumsum([0, *map(len, messages)])
     spans = np.column_stack([bounds[:-1], bounds[1:]])
@@ -76,6 +88,7 @@ def _join(messages: Sequence[bytes]) -> tuple[U8, I64, U8]:
 
 
 def _hash_names(data: U8, spans: I64, faults: U8) -> I64:
+    """Return a hash table of the messages' feature names. It is enlarged until they fit."""
     table = np.zeros((256, 4), np.int64)
     while not find_features(data, spans, faults, table, table[:0], table[:0]):
         table = np.zeros((4 * len(table), 4), np.int64)
@@ -84,25 +97,42 @@ def _hash_names(data: U8, spans: I64, faults: U8) -> I64:
 
 def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
     """Return a feature as scalars, or as lists if a record has several values. An empty list is null."""
-    parts: list[Any] = []
+    # ends[k, r] is the number of values of type kinds[k] in the records before record r.
     kinds = np.flatnonzero(sizes).tolist()
     ends = np.empty((len(kinds), len(faults) + 1), np.int64)
-    for kind, own in zip(kinds, ends, strict=True):
-        words = np.empty(sizes[kind] + 1, np.int64)
-        out = np.empty(sizes[kind], np.uint8)
-        out = out[: read_values(data, cells, kind, faults, own, words, out)]
-        if kind in (INTS, FLOATS):
-            parts.append(pa.array(words[1 : own[-1] + 1].copy() if kind == INTS else out.view("f")))
-            continue
-        buffers: Any = pa.array(words[: own[-1] + 1], "i4").buffers() + pa.array(out).buffers()[1:]
-        parts.append(pa.Array.from_buffers(pa.binary(), own[-1], buffers))
-        with suppress(pa.ArrowInvalid):
-            parts[-1] = parts[-1].cast(pa.string())
+    parts = [
+        _read_values(data, cells, faults, kind, sizes[kind], kind_ends)
+        for kind, kind_ends in zip(kinds, ends, strict=True)
+    ]
+
     values = parts[0] if parts else pa.nulls(0)
     if len(parts) > 1:  # the type differs between records, so restore the order of the records
-        rows = np.indices(ends[:, 1:].shape)[1].repeat(np.diff(ends).ravel())
-        values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(rows, kind="stable"))
-    lengths = np.diff(offsets := ends.sum(axis=0))
+        records = np.tile(np.arange(len(faults)), len(kinds)).repeat(np.diff(ends).ravel())
+        values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(records, kind="stable"))
+
+    offsets = ends.sum(axis=0)
+    lengths = np.diff(offsets)
     if lengths.max(initial=0) > 1:
         return pa.ListArray.from_arrays(offsets, values, mask=pa.array(lengths == 0))
     return values if lengths.all() else take_rows(values, np.where(lengths, offsets[:-1], -1))
+
+
+def _read_values(data: U8, cells: I64, faults: U8, kind: int, size: int, ends: I64) -> Any:
+    """Return all of a feature's values of one type as an Arrow array, and fill in `ends`."""
+    # `words` receives the integers, or the strings' offsets. `raw` receives the bytes of floats and strings.
+    words = np.empty(size + 1, np.int64)
+    raw = np.empty(size, np.uint8)
+    raw = raw[: read_values(data, cells, kind, faults, ends, words, raw)]
+    count = ends[-1]
+    if kind == INTS:
+        return pa.array(words[1 : count + 1].copy())
+    if kind == FLOATS:
+        return pa.array(raw.view(np.float32))
+
+    validity, offsets = pa.array(words[: count + 1], pa.int32()).buffers()
+    _, content = pa.array(raw).buffers()
+    buffers: Any = [validity, offsets, content]
+    binary = pa.Array.from_buffers(pa.binary(), count, buffers)
+    with suppress(pa.ArrowInvalid):  # bytes that are not UTF-8 stay binary
+        return binary.cast(pa.string())
+    return binary

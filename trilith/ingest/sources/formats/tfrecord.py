@@ -1,6 +1,7 @@
 """A reader for TFRecord files, in which each tf.train.Example has a length and two checksums."""
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,6 +19,22 @@ from trilith.ps.stream import Span
 # A chunk of long records ends early, so that memory is bounded in bytes as well.
 _CHUNK_BYTES = 8 << 20
 _OTHER_FORMAT = "is not a TFRecord file; change source.format, or convert it to tf.train.Example"
+# A record is its 8-byte length and that length's checksum, then the message, then the message's checksum.
+_HEADER_BYTES = 12
+_FOOTER_BYTES = 4
+
+
+class _Messages(NamedTuple):
+    """The unparsed messages of one chunk, whose first record has the offset `begin`.
+
+    spans: int64[n, 2], the range of each message in `data`.
+    faults: For each message, 0 or an index into REASONS.
+    """
+
+    begin: int
+    data: U8
+    spans: I64
+    faults: U8
 
 
 class TfRecordReader(ExampleParser):
@@ -25,8 +42,12 @@ class TfRecordReader(ExampleParser):
 
     def columns(self, file: DataFile) -> Sequence[str]:
         first = next(_split_records(file, 0, DEFAULT_CHUNK_ROWS), None)
-        names = () if first is None else sorted(feature_names(*first[1:]), key=natural_key)
-        if first and not names and (fault := first[3].max(initial=0)):
+        if first is None:
+            return ()
+
+        names = sorted(feature_names(first.data, first.spans, first.faults), key=natural_key)
+        fault = first.faults.max(initial=0)
+        if fault and not names:
             raise SourceError(file.partition, 0, f"{file} has no valid record: {REASONS[fault]}")
         return names
 
@@ -37,55 +58,76 @@ class TfRecordReader(ExampleParser):
     def read(
         self, file: DataFile, begin: int, rows: int = DEFAULT_CHUNK_ROWS
     ) -> Iterator[EventChunk]:
-        for at, data, spans, faults in _split_records(file, begin, rows):
-            span = Span(file.partition, at, at + len(spans))
+        for offset, data, spans, faults in _split_records(file, begin, rows):
+            span = Span(file.partition, offset, offset + len(spans))
             if len(spans):
-                yield self.parse_spans(span, np.arange(at, span.end), data, spans, faults)
+                yield self.parse_spans(span, np.arange(offset, span.end), data, spans, faults)
             else:
-                yield idle_marker_chunk(file.partition, at)
+                yield idle_marker_chunk(file.partition, offset)
 
 
-def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[tuple[int, U8, I64, U8]]:
-    """Yield each chunk's first offset, bytes, message ranges and faults. An idle file gives empty chunks."""
-    # `data` starts at record number `at`, and bounds[: count + 1] delimits its complete records.
+def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]:
+    """Yield a file's messages from record `begin`, in chunks of up to `rows`. An idle file gives empty chunks."""
+    # `data` starts at record number `offset`, and bounds[: count + 1] delimits its complete records.
     data = bytearray()
     bounds = np.zeros(rows + 1, np.int64)
     faults = np.empty(rows, np.uint8)
-    at = 0
+    offset = 0
     count = 0
     failure = None
+
     with TextContent(file) as content:
         if file.bookmarks is not None and content.byte_position() is not None:
-            at, byte = file.bookmarks.last_at_or_before(begin)
+            offset, byte = file.bookmarks.last_at_or_before(begin)
             content.seek(byte)
         blocks = content.read_bytes()
+
         while True:
             count = int(find_records(np.frombuffer(data, np.uint8), bounds, faults, count))
             end = int(bounds[count])
-            if not (is_full := count == rows or end >= _CHUNK_BYTES):
+            is_full = count == rows or end >= _CHUNK_BYTES
+
+            # Read more bytes. The block is None at the end of the file, and empty if a followed file is idle.
+            block = None
+            if not is_full:
                 try:
-                    if len(data) >= end + 12 and not is_tfrecord(bytes(data[end : end + 12])):
-                        if not at + count:
-                            raise SourceError(file.partition, 0, f"{file} {_OTHER_FORMAT}")
-                        block, failure = None, BrokenStreamError("a record has an invalid length")
-                    elif block := next(blocks, None):
-                        data += block
-                        continue
+                    _check_header(file, bytes(data[end : end + _HEADER_BYTES]), offset + count)
+                    block = next(blocks, None)
                 except BrokenStreamError as error:
-                    block = None
-                    failure = error
-            if (skip := max(begin - at, 0)) < count:
-                spans = np.column_stack([bounds[skip:count] + 12, bounds[skip + 1 : count + 1] - 4])
-                yield at + skip, np.frombuffer(data, np.uint8), spans, faults[skip:count]
-            at = at + count
+                    failure = error  # raised after the records before it
+            if block:
+                data += block
+                continue
+
+            skip = max(begin - offset, 0)
+            if skip < count:
+                starts = bounds[skip:count] + _HEADER_BYTES
+                stops = bounds[skip + 1 : count + 1] - _FOOTER_BYTES
+                spans = np.column_stack([starts, stops])
+                yield _Messages(
+                    offset + skip, np.frombuffer(data, np.uint8), spans, faults[skip:count]
+                )
+            offset += count
             count = 0
             data = data[end:]
+
             if not is_full:
                 if block is None or file.bookmarks is None:
                     break
-                file.bookmarks.add(at, (content.byte_position() or 0) - len(data))
-                yield max(at, begin), faults[:0], np.empty((0, 2), np.int64), faults[:0]
+                file.bookmarks.add(offset, (content.byte_position() or 0) - len(data))
+                empty = np.empty(0, np.uint8)
+                yield _Messages(max(offset, begin), empty, np.empty((0, 2), np.int64), empty)
+
         if failure or (data and not content.is_being_written()):
-            raise read_error(file, at, failure or EOFError("the last record is incomplete"))
-    if begin > at:
-        raise CutShortError(file.partition, begin, str(file), at)
+            raise read_error(file, offset, failure or EOFError("the last record is incomplete"))
+    if begin > offset:
+        raise CutShortError(file.partition, begin, str(file), offset)
+
+
+def _check_header(file: DataFile, header: bytes, offset: int) -> None:
+    """Reject a complete but invalid header: with SourceError for the first record, else BrokenStreamError."""
+    if len(header) < _HEADER_BYTES or is_tfrecord(header):
+        return
+    if offset == 0:
+        raise SourceError(file.partition, 0, f"{file} {_OTHER_FORMAT}")
+    raise BrokenStreamError("a record has an invalid length")

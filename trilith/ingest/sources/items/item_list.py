@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -32,7 +31,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.events import EventWeights
 
 # The prefixes of the list's partitions, which are read before and after the events.
-_BEFORE, _AFTER = "items-before-", "items-after-"
+_BEFORE = "items-before-"
+_AFTER = "items-after-"
 
 
 @dataclass
@@ -77,14 +77,19 @@ class ItemListSource(WrappedSource):
         if source is not self.items:
             yield from map(self._without_updates, source.read(name, begin))
             return
-        if not (chunks := [*source.read(name, 0)]):
+
+        # An item's rows may be anywhere in the list, so read all of it. Each item gets the offset of its last row.
+        chunks = list(source.read(name, 0))
+        if not chunks:
             return
-        merged, last = self.rows.merge(concat_batches([chunk.columns for chunk in chunks]))
-        offsets = np.concatenate([chunk.offsets for chunk in chunks])[last]
-        columns: dict[str, Any] = dict.fromkeys(self.columns, pa.nulls(len(last), pa.string()))
+        merged, last_rows = self.rows.merge(concat_batches([chunk.columns for chunk in chunks]))
+        offsets = np.concatenate([chunk.offsets for chunk in chunks])[last_rows]
+
+        columns: dict[str, Any] = dict.fromkeys(self.columns, pa.nulls(len(last_rows), pa.string()))
         columns |= zip(merged.schema.names, merged.columns, strict=True)
-        columns[self.event_time.column] = pa.repeat(self._time_of(partition), len(last))
+        columns[self.event_time.column] = pa.repeat(self._time_of(partition), len(last_rows))
         records = pa.RecordBatch.from_pydict(columns)
+
         for chunk in chunks:
             if chunk.span.end > begin:
                 items = EventChunk(chunk.span, offsets, records, chunk.rejected)
@@ -110,9 +115,11 @@ class ItemListSource(WrappedSource):
         rows = InputRows(chunk.columns, np.zeros_like(chunk.offsets), self.rows.missing)
         if self.weights.user not in rows or (self.weights.guest or self.weights.user) not in rows:
             return chunk  # the caller did not select the columns that identify the user
-        return chunk.keep_rows(self.weights.has_user(rows) | ~np.isnan(self.weights.clicks(rows)))
+        has_click_label = ~np.isnan(self.weights.clicks(rows))
+        return chunk.keep_rows(self.weights.has_user(rows) | has_click_label)
 
     def _locate(self, partition: str) -> tuple[Source, str]:
+        """Return the source of a partition, and the partition's name in that source."""
         if partition.startswith((_BEFORE, _AFTER)) and "/" in partition:
             return self.items, partition.partition("/")[2]
         return self._source, partition
@@ -121,21 +128,30 @@ class ItemListSource(WrappedSource):
     def _digest(self) -> str:
         """A hash of the whole item list. The hash in a file's partition name covers only the file's first bytes."""
         digest = xxhash.xxh32()
-        for file in self.items.files if isinstance(self.items, FileSource) else ():
-            for block in read_blocks(file):
-                digest.update(block)
+        if isinstance(self.items, FileSource):
+            for file in self.items.files:
+                for block in read_blocks(file):
+                    digest.update(block)
         return digest.hexdigest()
 
     def _time_of(self, partition: str) -> Any:
         """Return the time of a partition's updates, in the format of the job's event time."""
         times_us = [self.at_us]
         if self.events is not None and partition.startswith(_BEFORE):
-            for name in self.events.partitions()[:1]:
-                for chunk in islice(self.events.read(name, 0), 1):
-                    times_us += parsable_event_times(chunk, self.event_time, chunk.span.end)
+            times_us += self._first_event_times(self.events)
         time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=min(times_us))
-        if "%" in (pattern := self.event_time.format) and not pattern.startswith("%s"):
-            # This UTC time will be parsed in the job's time zone, which can make it up to 12 hours later. Subtract
-            # 12 hours, so that the updates cannot fall after the end of the history.
-            return (time - timedelta(hours=12 * bool(self.event_time.zone))).strftime(pattern)
+
+        pattern = self.event_time.format
+        if "%" in pattern and not pattern.startswith("%s"):
+            if self.event_time.zone:
+                # This UTC time will be parsed in the job's time zone, which can make it up to 12 hours later.
+                # The updates must not fall after the end of the history.
+                time -= timedelta(hours=12)
+            return time.strftime(pattern)
         return time if self.events is None else time.isoformat()
+
+    def _first_event_times(self, events: Source) -> list[int]:
+        """Return the event times in the first chunk of the history."""
+        partitions = events.partitions()
+        chunk = next(events.read(partitions[0], 0), None) if partitions else None
+        return [] if chunk is None else parsable_event_times(chunk, self.event_time, chunk.span.end)

@@ -6,7 +6,7 @@ import logging
 import re
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -47,12 +47,22 @@ LISTED = "is_listed"
 _TOTALS = ("Total", "TOTAL", "Totals", "Grand Total", "Grand total")
 
 
+class _StockMasks(NamedTuple):
+    """The state of each row of an export. A row without any stock value is in none of the masks."""
+
+    is_offered: Bool
+    is_hidden: Bool
+    is_sold_out: Bool
+
+
 @dataclass(frozen=True)
 class ItemRows:
     """The rules of `stages.catalog_rows`. `item` is the job's name for the file's column `id`.
 
     has_variants: Whether rows with one ID are variants. If not, a later row corrects an earlier one.
     counts: The numbers of rows of each kind, and of items, in all merged records.
+
+    The methods take `products`, the first row of each row's product, and `is_child`, a mask of the variants' rows.
     """
 
     item: str
@@ -71,48 +81,77 @@ class ItemRows:
         """Return one row for each item, and the ascending indices of the items' last records."""
         columns = {name: to_simplest_type(records[name]) for name in records.schema.names}
         parents, products, is_extra = self.export.arrange(columns, self.id)
-        own = np.arange(len(parents))
-        ids = take_rows(columns[self.id], own if self.keep_variants else parents)
+        all_rows = np.arange(len(parents))
+        ids = take_rows(columns[self.id], all_rows if self.keep_variants else parents)
         fids = column_fids(np.uint64(0), to_identifiers(ids)[0], self.missing)
-        is_child = (parents != own) | match_rows(self.export.variant, columns)
-        is_offered, is_hidden, is_sold_out = self._correct_stock(columns, products, is_child)
+        is_child = (parents != all_rows) | match_rows(self.export.variant, columns)
+        stock = self._correct_stock(columns, products, is_child)
         self._complete_attributes(columns, products, is_child)
-        rows = np.flatnonzero(~is_anonymous(fids))
-        if absent := len(ids) - len(rows) - is_extra.sum():
-            self.warn(f"{absent:,} rows have no {self.id}, and are skipped")
-        if self.has_variants and len(rows) > 1 and str(ids[int(rows[-1])]).rstrip(":") in _TOTALS:
-            self.warn(f"the last row, {ids[int(rows[-1])]}, is taken for a sum, and is skipped")
-            rows = rows[:-1]
-        # Number the items in the order of their last records.
+        rows = self._rows_of_items(ids, ~is_anonymous(fids), is_extra)
+
+        # Number the items in the order of their last records. rows[i] belongs to items[i].
         codes = np.asarray(pa.array(fids[rows][::-1]).dictionary_encode().indices)[::-1]
         items = codes.max(initial=0) - codes.astype(np.int64)
-        last = np.zeros(items.max(initial=-1) + 1, np.int64)
-        np.maximum.at(last, items, rows)
-        size = len(ids)
-        stock = self.availability.feature.columns if self.availability else ()
-        lists = {f.column: f.separator for f in self.attributes if isinstance(f, MultiValued)}
+        last_rows = np.zeros(items.max(initial=-1) + 1, np.int64)
+        np.maximum.at(last_rows, items, rows)
+
+        # An item's stock comes from a row that is offered, and its other values from the product's own row.
+        stock_columns = self.availability.feature.columns if self.availability else ()
         for name, column in columns.items():
-            # Each item takes the value of the row with the lowest rank.
-            has_value = self._has_value(column)[rows]
-            ranks = ~is_offered[rows] if name in stock else is_child[rows]
-            ranks = np.where(has_value, ranks if self.has_variants else size - rows, size + 1)
-            best = np.full(len(last), np.iinfo(np.int64).max)
-            np.minimum.at(best, items, ranks * size + rows)
-            columns[name] = take_rows(column, best % size)
-            if self.has_variants and name in lists and len(last) < len(rows):
-                cells = take_rows(column, rows[has_value])
-                columns[name] = _unite(columns[name], cells, items[has_value], lists[name])
-        columns[self.item] = take_rows(ids, last)
+            is_preferred = stock.is_offered if name in stock_columns else ~is_child
+            columns[name] = self._merge_column(name, column, rows, items, is_preferred)
+        columns[self.item] = take_rows(ids, last_rows)
         self._clear_invalid_values(columns)
+
         self.counts.update(
-            rows=size,
-            skipped=size - len(rows),
-            variants=int((products != own)[rows].sum()),
-            hidden=int(is_hidden[rows].sum()),
-            sold_out=int(is_sold_out[rows].sum()),
-            items=len(last),
+            rows=len(ids),
+            skipped=len(ids) - len(rows),
+            variants=int((products != all_rows)[rows].sum()),
+            hidden=int(stock.is_hidden[rows].sum()),
+            sold_out=int(stock.is_sold_out[rows].sum()),
+            items=len(last_rows),
         )
-        return pa.RecordBatch.from_pydict(columns), last
+        return pa.RecordBatch.from_pydict(columns), last_rows
+
+    def _rows_of_items(self, ids: Column, has_id: Bool, is_extra: Bool) -> I64:
+        """Return the indices of the rows that describe an item, and warn about the others."""
+        rows = np.flatnonzero(has_id)
+        without_id = len(ids) - len(rows) - is_extra.sum()
+        if without_id:
+            self.warn(f"{without_id:,} rows have no {self.id}, and are skipped")
+
+        if self.has_variants and len(rows) > 1:
+            last_id = ids[int(rows[-1])]
+            if str(last_id).rstrip(":") in _TOTALS:
+                self.warn(f"the last row, {last_id}, is taken for a sum, and is skipped")
+                return rows[:-1]
+        return rows
+
+    def _merge_column(
+        self, name: str, column: Column, rows: I64, items: I64, is_preferred: Bool
+    ) -> Column:
+        """Return one value for each item: that of its first preferred variant, or without variants its last."""
+        size = len(column)
+        item_count = items.max(initial=-1) + 1
+        has_value = self._has_value(column)[rows]
+
+        # Each item takes the row with the lowest (rank, row), which is packed into one integer.
+        ranks_with_value = ~is_preferred[rows] if self.has_variants else size - rows
+        ranks = np.where(has_value, ranks_with_value, size + 1)
+        best = np.full(item_count, np.iinfo(np.int64).max)
+        np.minimum.at(best, items, ranks * size + rows)
+        merged = take_rows(column, best % size)
+
+        # A list instead collects the values of all variants.
+        separators = {
+            feature.column: feature.separator
+            for feature in self.attributes
+            if isinstance(feature, MultiValued)
+        }
+        if self.has_variants and name in separators and item_count < len(rows):
+            cells = take_rows(column, rows[has_value])
+            return _unite(merged, cells, items[has_value], separators[name])
+        return merged
 
     def warn(self, message: str) -> None:
         """Log a warning about the catalog, once."""
@@ -132,8 +171,8 @@ class ItemRows:
 
     def _correct_stock(
         self, columns: dict[str, Column], products: I64, is_child: Bool
-    ) -> tuple[Bool, Bool, Bool]:
-        """Set the stock to 0 or 1 if the rules overrule it. Return masks of the rows in stock, hidden and sold out."""
+    ) -> _StockMasks:
+        """Set the stock to 0 or 1 if the rules overrule it, and return the state of each row."""
         export = self.export
         stock = self.availability.feature.columns[0] if self.availability else ""
         rules = [*export.hidden, *export.unlisted, *export.sold_out]
@@ -141,45 +180,57 @@ class ItemRows:
         if stock == LISTED and has_status:
             columns.setdefault(stock, pa.array(["1"] * len(products)))
         if self.availability is None or stock not in columns:
-            return np.ones_like(is_child), np.zeros_like(is_child), np.zeros_like(is_child)
+            no_rows = np.zeros_like(is_child)
+            return _StockMasks(is_offered=~no_rows, is_hidden=no_rows, is_sold_out=no_rows)
         if rules and not has_status:
             self.warn(f"the file has no {min(rules[0]).partition('|')[0]}, so it hides no item")
+
         is_hidden = self._hidden_rows(columns, products, is_child)
         has_value, is_unavailable = self.availability.read(self._input_rows(columns))
         # A numeric stock column may also hold words, such as InStock.
         is_word = ~has_value & self._has_value(columns[stock])
-        is_in, is_out = (
+        is_forced_in_stock, is_out = (
             is_word & match_rows([{stock: "|".join(words)}], columns)
             for words in (AVAILABLE_WORDS, UNAVAILABLE_WORDS)
         )
-        is_in |= (is_unavailable | is_word) & match_rows(export.backorders, columns)
-        is_out = ((is_out | is_unavailable) & ~is_in) | match_rows(export.sold_out, columns)
+        is_forced_in_stock |= (is_unavailable | is_word) & match_rows(export.backorders, columns)
+        is_out = ((is_out | is_unavailable) & ~is_forced_in_stock) | match_rows(
+            export.sold_out, columns
+        )
+
         if export.name is not None:
             is_shared = match_rows(export.shared_stock, columns) & ~is_child
-            follows = is_child & np.isin(products, products[is_shared])
-            is_out[follows] = np.isin(products[follows], products[is_shared & is_out])
-            is_in |= follows & is_unavailable
+            shares_stock = is_child & np.isin(products, products[is_shared])
+            is_out[shares_stock] = np.isin(products[shares_stock], products[is_shared & is_out])
+            is_forced_in_stock |= shares_stock & is_unavailable
             # A product with variants is sold out if none of them can be bought.
             is_parent = ~is_child & np.isin(products, products[is_child])
             is_out |= is_parent & ~np.isin(products, products[is_child & ~is_out & ~is_hidden])
-        is_zero = is_hidden | (is_out & (is_in | ~is_unavailable))
-        if is_zero.any() or is_in.any():
+
+        is_forced_to_zero = is_hidden | (is_out & (is_forced_in_stock | ~is_unavailable))
+        if is_forced_to_zero.any() or is_forced_in_stock.any():
             values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
-            values[is_in], values[is_zero] = "1", "0"
+            values[is_forced_in_stock] = "1"
+            values[is_forced_to_zero] = "0"
             columns[stock] = pa.array(values, pa.string())
-        return (has_value | is_in) & ~is_out & ~is_hidden, is_hidden, is_out & ~is_hidden
+
+        is_offered = (has_value | is_forced_in_stock) & ~is_out & ~is_hidden
+        return _StockMasks(is_offered, is_hidden, is_sold_out=is_out & ~is_hidden)
 
     def _hidden_rows(self, columns: dict[str, Column], products: I64, is_child: Bool) -> Bool:
         rows = self._input_rows(columns)
         unpublished = [*unavailable_values("auto"), *DRAFT_VALUES]
         is_hidden = match_rows(self.export.hidden, columns)
-        is_hidden |= np.isin(
-            products, products[match_rows(self.export.unlisted, columns) & ~is_child]
-        )
+        is_unlisted = match_rows(self.export.unlisted, columns) & ~is_child
+        is_hidden |= np.isin(products, products[is_unlisted])
+
         names = [find_name(names, columns) for rule in self.export.hidden for names in rule]
-        for name in filter(rows.__contains__, [*names, *self.published]):
+        for name in [*names, *self.published]:
+            if name not in rows:
+                continue
             if name in self.published:
-                is_hidden |= Availability(Categorical(name, name, 1), unpublished).read(rows)[1]
+                _, is_unpublished = Availability(Categorical(name, name, 1), unpublished).read(rows)
+                is_hidden |= is_unpublished
             # Variants often leave the product's columns empty.
             is_stated = self._has_value(columns[name]) & ~is_child
             is_hidden |= ~is_stated & np.isin(products, products[is_hidden & is_stated])
@@ -190,21 +241,22 @@ class ItemRows:
     ) -> None:
         """Normalize mixed decimals, and give the variants that stay apart the values of their product."""
         are_apart = self.keep_variants or find_name(self.export.id, columns) not in ("", self.id)
-        own = np.arange(len(products))
         for feature in self.attributes:
             is_stock = self.availability is not None and feature == self.availability.feature
             for name in columns.keys() & feature.columns:
                 if self.export.mixes_decimals and feature.reads == "number":
                     columns[name] = with_decimal_points(columns[name])
-                if are_apart and not (
-                    is_stock or re.fullmatch(self.export.not_inherited, name, re.IGNORECASE)
-                ):
-                    has_value = self._has_value(columns[name])
-                    sources = np.full_like(own, -1)
-                    np.maximum.at(sources, products, np.where(has_value & ~is_child, own, -1))
-                    columns[name] = take_rows(
-                        columns[name], np.where(has_value, own, sources[products])
-                    )
+                may_inherit = are_apart and not is_stock
+                if may_inherit and not re.fullmatch(self.export.not_inherited, name, re.IGNORECASE):
+                    columns[name] = self._inherit_values(columns[name], products, is_child)
+
+    def _inherit_values(self, column: Column, products: I64, is_child: Bool) -> Column:
+        """Fill each empty cell from the last row of its product that has a value and is no variant."""
+        rows = np.arange(len(products))
+        has_value = self._has_value(column)
+        source_rows = np.full_like(rows, -1)  # row -1 gives null
+        np.maximum.at(source_rows, products, np.where(has_value & ~is_child, rows, -1))
+        return take_rows(column, np.where(has_value, rows, source_rows[products]))
 
     def _clear_invalid_values(self, columns: dict[str, Column]) -> None:
         for feature in self.attributes:
@@ -215,6 +267,7 @@ class ItemRows:
                 feature.extract(rows, {})
             elif isinstance(feature, DenseFeature):
                 feature.extract(rows)
+
             if rows.rejections:
                 first, rejection = min(rows.rejections.items())
                 self.warn(
@@ -231,6 +284,7 @@ def _unite(first: Column, cells: Column, items: I64, separator: str | None) -> C
     is_typed = is_list(cells.type) and not pa.types.is_nested(cells.type.value_type)
     if not is_typed and (separator is None or pa.types.is_nested(cells.type)):
         return first
+
     united: list[dict[Any, None]] = [{} for _ in range(len(first))]
     values: list[Any] = (cells if is_typed else as_strings(cells)[0]).to_pylist()
     for item, cell in zip(items.tolist(), values, strict=True):
@@ -239,6 +293,7 @@ def _unite(first: Column, cells: Column, items: I64, separator: str | None) -> C
             texts = filter(None, parse_bracketed_list(cell, separator) or ())
             parts = (part.strip() for text in texts for part in text.split(separator))
         united[item] |= dict.fromkeys(parts)
+
     joined = [[*parts] if is_typed else (separator or "").join(parts) for parts in united]
     column: Column = pa.array(joined, cells.type if is_typed else pa.string())
     return column

@@ -65,23 +65,43 @@ class ShopExport:
         key = find_name(self.id, columns) or item
         starts = np.maximum.accumulate(np.where(match_rows(self.continuation, columns), 0, rows))
         columns[key] = take_rows(columns[key], starts)
+
+        # Find the first row of each ID that is not an extra row. A row without one stays with its continuations.
         ids = cells_of(key, columns)
         is_extra = match_rows(self.extra, columns)
-        places = {ids[at]: at for at in rows[~is_extra][::-1].tolist() if ids[at]}
-        firsts = np.array([places.get(own, starts[at]) for at, own in enumerate(ids)], np.int64)
-        is_extra &= firsts != rows
+        row_of_id: dict[str, int] = {}
+        for row in rows[~is_extra].tolist():
+            if ids[row]:
+                row_of_id.setdefault(ids[row], row)
+        first_rows = np.array(
+            [row_of_id.get(cell, starts[row]) for row, cell in enumerate(ids)], np.int64
+        )
+
+        is_extra &= first_rows != rows
         if is_extra.any():
-            kept = np.where(is_extra, -1, rows)
+            kept = np.where(is_extra, -1, rows)  # row -1 gives null
             columns |= {name: take_rows(column, kept) for name, column in columns.items()}
-        places |= {f"id:{own}": at for own, at in places.items()}
-        places |= {own: at for at, own in enumerate(cells_of(self.parent_key, columns)) if own}
-        parents = rows.copy()
-        for at, cell in enumerate(cells_of(self.parent, columns)):
-            parents[at] = places.get(cell, at)
-        for at, cell in enumerate(cells_of(self.children[0], columns)):
-            for child in places.keys() & re.findall(self.children[1], cell):
-                parents[places[child]] = at
-        return parents, firsts[parents], is_extra
+
+        parents = self._parent_rows(columns, row_of_id, len(rows))
+        return parents, first_rows[parents], is_extra
+
+    def _parent_rows(
+        self, columns: Mapping[str, Column], row_of_id: dict[str, int], size: int
+    ) -> I64:
+        """Return each row's parent row, or the row itself if it has none."""
+        # A cell may refer to a product as "12", as "id:12", or by its `parent_key`.
+        row_of = row_of_id | {f"id:{product}": row for product, row in row_of_id.items()}
+        row_of |= {key: row for row, key in enumerate(cells_of(self.parent_key, columns)) if key}
+
+        parents = np.arange(size)
+        for row, cell in enumerate(cells_of(self.parent, columns)):
+            parents[row] = row_of.get(cell, row)
+
+        children_column, id_pattern = self.children
+        for row, cell in enumerate(cells_of(children_column, columns)):
+            for child in row_of.keys() & re.findall(id_pattern, cell):
+                parents[row_of[child]] = row
+        return parents
 
 
 @cache
@@ -119,8 +139,13 @@ def match_rows(rules: Rules, columns: Mapping[str, Column]) -> Bool:
         is_match = np.ones_like(matches)
         for names, pattern in rule.items():
             cells = cells_of(names, columns)
-            values = {c for c in set(cells) if re.fullmatch(pattern, c.strip(), re.IGNORECASE)}
-            is_match &= [cell in values for cell in cells] or False
+            if not cells:  # the file lacks the column
+                is_match[:] = False
+                continue
+            matching = {
+                cell for cell in set(cells) if re.fullmatch(pattern, cell.strip(), re.IGNORECASE)
+            }
+            is_match &= [cell in matching for cell in cells]
         matches |= is_match
     return matches
 

@@ -36,15 +36,21 @@ def json_column(values: list[Any]) -> ArrowArray:
         column: ArrowArray = pa.array(values)
     except (pa.ArrowException, OverflowError, UnicodeEncodeError):
         return _mixed_column(values)
-    kind: Any = column.type
-    if pa.types.is_list(kind):
-        kinds = {type(item) for value in values if value for item in value} - {type(None)}
-        return column if len(kinds) <= 1 and not kinds & {dict, list} else _mixed_column(values)
+    return column if _has_kept_types(values, column.type) else _mixed_column(values)
+
+
+def _has_kept_types(values: list[Any], inferred: pa.DataType) -> bool:
+    """Return whether the type that Arrow inferred holds the values unchanged, as scalars or flat lists."""
+    if pa.types.is_list(inferred):
+        item_types = {type(item) for value in values if value for item in value} - {type(None)}
+        return len(item_types) <= 1 and item_types.isdisjoint({dict, list})
+
     # Arrow silently converts booleans among floats to numbers, and numbers among timestamps to times.
-    hides = (pa.types.is_floating(kind) and bool in set(map(type, values))) or (
-        pa.types.is_timestamp(kind) and not set(map(type, values)) <= {datetime, type(None)}
-    )
-    return _mixed_column(values) if hides or pa.types.is_struct(kind) else column
+    if pa.types.is_floating(inferred):
+        return bool not in set(map(type, values))
+    if pa.types.is_timestamp(inferred):
+        return set(map(type, values)) <= {datetime, type(None)}
+    return not pa.types.is_struct(inferred)
 
 
 def all_member_names(objects: Sequence[dict[str, Any]]) -> list[str]:
@@ -84,32 +90,41 @@ def _nested_object_names(value: dict[str, Any], prefix: str = "") -> list[str]:
 
 
 def _mixed_column(values: list[Any]) -> ArrowArray:
-    if any(isinstance(value, list) for value in values):
-        offsets = [0]
-        items: list[Any] = []
-        for value in values:
-            if value is not None:
-                items += value if isinstance(value, list) else [value]
-            offsets.append(len(items))
-        mask = pa.array([value is None for value in values])
-        inner = _scalar_column([_as_text(v) if isinstance(v, list) else v for v in items])
-        lists: Any = pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), inner, mask=mask)
-        column: ArrowArray = lists
-        return column
-    return _scalar_column(values)
+    """Convert values of several types to a column of scalars, or of lists if any value is a list."""
+    if not any(isinstance(value, list) for value in values):
+        return _scalar_column(values)
+
+    offsets = [0]
+    items: list[Any] = []
+    for value in values:
+        if isinstance(value, list):
+            items += value
+        elif value is not None:
+            items.append(value)
+        offsets.append(len(items))
+
+    mask = pa.array([value is None for value in values])
+    inner = _scalar_column([_as_text(item) if isinstance(item, list) else item for item in items])
+    lists: Any = pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), inner, mask=mask)
+    column: ArrowArray = lists
+    return column
 
 
 def _scalar_column(values: list[Any]) -> ArrowArray:
+    """Convert scalars to the first column type that loses nothing, which is string as a last resort."""
     kinds = {type(value) for value in values} - {type(None)}
     if kinds == {int}:
         for kind, allowed in ((pa.int64(), _INT64), (pa.uint64(), _UINT64)):
             if _are_all_in_range(values, allowed):
                 numbers: ArrowArray = pa.array(values, kind)
                 return numbers
-    if kinds == {int, float} and _are_all_in_range(
-        (v for v in values if type(v) is int), range(-_EXACT, _EXACT + 1)
-    ):
-        return pa.array([None if v is None else float(v) for v in values], pa.float64())
+
+    if kinds == {int, float}:
+        integers = (value for value in values if type(value) is int)
+        if _are_all_in_range(integers, range(-_EXACT, _EXACT + 1)):
+            floats = [None if value is None else float(value) for value in values]
+            return pa.array(floats, pa.float64())
+
     if len(kinds) <= 1 and kinds <= {bool, float, str, datetime}:
         column: ArrowArray = pa.array(values)
         return column

@@ -36,24 +36,29 @@ def get_member(value: Any, name: str) -> Any:
     """
     if isinstance(value, str):
         value = parse_embedded_json(value)
+
     if isinstance(value, list):
         if not value:
             return None
         if isinstance(value[0], str):
-            value = [parse_embedded_json(item) if isinstance(item, str) else item for item in value]
-        pair = key_value_member_names(value)
-        if pair is not None and name.partition(".")[0] not in value[0]:
-            return _look_up_entry(value, *pair, name)
+            value = _parse_string_items(value)
+        entry_members = key_value_member_names(value)
+        # A name such as "key" selects that member of every entry, instead of one entry's value.
+        if entry_members is not None and name.partition(".")[0] not in value[0]:
+            return _look_up_entry(value, *entry_members, name)
         return [get_member(item, name) for item in value]
+
     if not isinstance(value, dict):
         return None
     if name in value:
         return value[name]
-    for i, sign in enumerate(name):
-        if sign == "." and name[:i] in value:
-            found = get_member(value[name[:i]], name[i + 1 :])
-            if found is not None:
-                return found
+
+    # Member names may contain dots themselves, so try to split the name at each dot.
+    for dot, character in enumerate(name):
+        if character == "." and name[:dot] in value:
+            member = get_member(value[name[:dot]], name[dot + 1 :])
+            if member is not None:
+                return member
     return None
 
 
@@ -75,6 +80,10 @@ def parse_embedded_json(text: str) -> Any:
         return None
 
 
+def _parse_string_items(items: list[Any]) -> list[Any]:
+    return [parse_embedded_json(item) if isinstance(item, str) else item for item in items]
+
+
 def key_value_member_names(items: Sequence[Any]) -> tuple[str, str] | None:
     """Return the key and value member names of a key-value list, or None for any other list."""
     first = items[0] if items else None
@@ -90,12 +99,14 @@ def nested_field_names(value: Any, prefix: str) -> Iterator[str]:
     """Yield the dotted names of the fields nested in a JSON value, such as "user.id" for the prefix "user"."""
     if isinstance(value, str):
         value = parse_embedded_json(value)
+
     if isinstance(value, list):
         if value and isinstance(value[0], str):
-            value = [parse_embedded_json(item) if isinstance(item, str) else item for item in value]
-        pair = key_value_member_names(value)
-        if pair is not None:
-            yield from (f"{prefix}.{item[pair[0]]}" for item in value)
+            value = _parse_string_items(value)
+        entry_members = key_value_member_names(value)
+        if entry_members is not None:
+            key_member, _ = entry_members
+            yield from (f"{prefix}.{item[key_member]}" for item in value)
             return
         for item in value:
             if isinstance(item, dict):
@@ -109,16 +120,16 @@ def nested_field_names(value: Any, prefix: str) -> Iterator[str]:
             yield from nested_field_names(inner, f"{prefix}.{name}")
 
 
-def _look_up_entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
+def _look_up_entry(entries: Sequence[Any], key_member: str, value_member: str, name: str) -> Any:
     """Look up `name` in a list of key-value objects. The last match wins, and dotted names may be nested."""
     for entry in reversed(entries):
-        if entry[key] == name:
-            return _unwrap_typed_value(entry.get(value))
-    for i, sign in enumerate(name):
-        if sign == ".":
+        if entry[key_member] == name:
+            return _unwrap_typed_value(entry.get(value_member))
+    for dot, character in enumerate(name):
+        if character == ".":
             for entry in reversed(entries):
-                if entry[key] == name[:i]:
-                    return get_member(entry.get(value), name[i + 1 :])
+                if entry[key_member] == name[:dot]:
+                    return get_member(entry.get(value_member), name[dot + 1 :])
     return None
 
 

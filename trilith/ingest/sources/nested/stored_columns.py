@@ -46,9 +46,9 @@ def nested_column_names(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> li
     names = dict.fromkeys(column_names(batch.schema))
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         if has_dynamic_keys(column.type):
-            found = list(nested_key_names(column.slice(0, _NAMED_ROWS), name))
-            names |= dict.fromkeys(found)
-            if found:
+            keys = list(nested_key_names(column.slice(0, _NAMED_ROWS), name))
+            names |= dict.fromkeys(keys)
+            if keys:
                 names |= dict.fromkeys(column for column in wanted if column.startswith(f"{name}."))
     return list(names)
 
@@ -70,33 +70,39 @@ def find_column(fields: pa.Schema | pa.StructType, name: str) -> ColumnPath | No
     """
     if fields.get_all_field_indices(name):
         return (name,)
-    for i, sign in enumerate(name):
-        if sign == "." and (found := fields.get_all_field_indices(name[:i])):
-            inner = _find_path_in_type(fields.field(max(found)).type, name[i + 1 :])
+
+    for dot, character in enumerate(name):
+        if character != ".":
+            continue
+        indices = fields.get_all_field_indices(name[:dot])
+        if indices:  # of several fields with one name, the last counts
+            inner = _find_path_in_type(fields.field(max(indices)).type, name[dot + 1 :])
             if inner is not None:
-                return (name[:i], *inner)
+                return (name[:dot], *inner)
     return None
 
 
 def _find_path_in_type(kind: Any, name: str) -> ColumnPath | None:
-    whole = kind
+    """Return the path of a dotted name inside values of the Arrow type `kind`, or None."""
+    outer_type = kind
     while _is_list(kind):
         kind = kind.value_type
     if pt.is_struct(kind):
         inner = find_column(kind, name)
         if inner is not None:
             return inner
-    entries = key_value_fields(whole)
+
+    entries = key_value_fields(outer_type)
     if entries is not None:
-        value = entries[1].type
-        for i, sign in enumerate(name):
+        value_type = entries[1].type
+        for dot, character in enumerate(name):
             # A key such as "http.method" may contain dots if the values are not objects.
-            if sign == "." and not is_string_type(value):
-                below = _find_path_in_type(value, name[i + 1 :])
+            if character == "." and not is_string_type(value_type):
+                below = _find_path_in_type(value_type, name[dot + 1 :])
                 if below is not None:
-                    return (name[:i], *below)
+                    return (name[:dot], *below)
         return (name,)
-    return (name,) if is_string_type(whole) else None
+    return (name,) if is_string_type(outer_type) else None
 
 
 class ColumnSelector:
@@ -122,17 +128,21 @@ class ColumnSelector:
         if plan is None:
             plan = self._plan_selection(schema)
             self._plans = (plan, *self._plans[: _MOST_PLANS - 1])
+
         if plan.stored is not None:
-            found = batch.select(plan.stored).replace_schema_metadata(None)
-            for at in plan.missing:
-                found = found.add_column(at, plan.names[at], pa.nulls(batch.num_rows))
+            selected = batch.select(plan.stored).replace_schema_metadata(None)
+            for index in plan.missing:
+                selected = selected.add_column(index, plan.names[index], pa.nulls(batch.num_rows))
         else:
-            found = project_columns(batch, plan.paths, plan.names)
-        for at, packed in plan.packed.items():
-            name = plan.names[at]
+            selected = project_columns(batch, plan.paths, plan.names)
+
+        for index, packed in plan.packed.items():
+            name = plan.names[index]
             parts = [unpack_statistic(column, batch.column(column), name) for column in packed]
-            found = found.set_column(at, name, coalesce_columns([*parts, found.column(at)]))
-        return found
+            selected = selected.set_column(
+                index, name, coalesce_columns([*parts, selected.column(index)])
+            )
+        return selected
 
     def _plan_selection(self, schema: pa.Schema) -> _ReadPlan:
         stored = schema.names
@@ -142,24 +152,30 @@ class ColumnSelector:
             if not self._members.isdisjoint((column, *packed_statistic_names(column)))
         )
         names = list(dict.fromkeys([*self._names, *carriers]))
+
         packs = [name for name in stored if packed_statistic_names(name)]
-        packed = {
-            at: found
-            for at, name in enumerate(names)
-            if (found := [pack for pack in packs if name in packed_statistic_names(pack)])
-        }
-        fields: Any = schema
-        fields = list(fields)
+        packed = {}
+        for index, name in enumerate(names):
+            holders = [pack for pack in packs if name in packed_statistic_names(pack)]
+            if holders:
+                packed[index] = holders
+
         paths = [find_column(schema, name) for name in names]
-        places = {name: at for at, name in enumerate(stored)}
-        own = [places[path[0]] for path in paths if path]
-        is_plain = all(len(path or ()) <= 1 for path in paths) and all(
-            _without_view_types(fields[at].type) == fields[at].type for at in own
-        )
-        missing = [at for at, path in enumerate(paths) if path is None]
-        return _ReadPlan(
-            schema, names, paths, packed, stored=own if own and is_plain else None, missing=missing
-        )
+        missing = [index for index, path in enumerate(paths) if path is None]
+        return _ReadPlan(schema, names, paths, packed, _plain_indices(schema, paths), missing)
+
+
+def _plain_indices(schema: pa.Schema, paths: Sequence[ColumnPath | None]) -> list[int] | None:
+    """Return the indices of the stored columns, or None if there are none or any needs a conversion."""
+    index_of = {name: index for index, name in enumerate(schema.names)}
+    indices = []
+    for path in filter(None, paths):
+        index = index_of[path[0]]
+        kind = schema.field(index).type
+        if len(path) > 1 or _without_view_types(kind) != kind:
+            return None
+        indices.append(index)
+    return indices or None
 
 
 class _ReadPlan(NamedTuple):
@@ -188,7 +204,8 @@ def project_columns(
             columns.append(pa.nulls(batch.num_rows))
             continue
         column: Any = stored[path[0]]
-        if (kind := _without_view_types(column.type)) != column.type:
+        kind = _without_view_types(column.type)
+        if kind != column.type:
             column = column.cast(kind)
         for name in path[1:]:
             column = _extract_member(column, name)
@@ -220,6 +237,7 @@ def _without_view_types(kind: Any) -> Any:
         return pa.large_string()
     if pt.is_binary_view(kind):
         return pa.large_binary()
+
     inner = [kind.field(i) for i in range(kind.num_fields)]
     plain = [field.with_type(_without_view_types(field.type)) for field in inner]
     if plain == inner:
@@ -237,7 +255,11 @@ def _nested_field_names(field: pa.Field[Any], prefix: str = "") -> list[str]:
     name = prefix + field.name
     if packed_statistic_names(name):
         return list(packed_statistic_names(name))
-    return [name, *(found for field in inner for found in _nested_field_names(field, name + "."))]
+
+    names = [name]
+    for member in inner:
+        names += _nested_field_names(member, name + ".")
+    return names
 
 
 def _extract_member(column: ArrowArray, name: str) -> ArrowArray:
@@ -247,19 +269,20 @@ def _extract_member(column: ArrowArray, name: str) -> ArrowArray:
     if key_value_fields(column.type) is not None and not _is_list_member(column.type, name):
         return extract_map_value(column, name)
     if not _is_list(column.type):
-        found: ArrowArray = pc.struct_field(column, [name])
-        return found
-    whole: Any = column
+        members: ArrowArray = pc.struct_field(column, [name])
+        return members
+
+    lists: Any = column
     if pt.is_fixed_size_list(column.type):
-        whole = column.cast(pa.list_(column.type.value_type))
-    large = pt.is_large_list(whole.type)
-    offsets: Any = whole.offsets
-    if whole.null_count:  # a null offset stands for a null list
-        valid = pa.concat_arrays([whole.is_valid(), pa.array([True])])
+        lists = column.cast(pa.list_(column.type.value_type))
+    is_large = pt.is_large_list(lists.type)
+    offsets: Any = lists.offsets
+    if lists.null_count:  # a null offset stands for a null list
+        valid = pa.concat_arrays([lists.is_valid(), pa.array([True])])
         offsets = pc.if_else(valid, offsets, pa.scalar(None, offsets.type))
-    kind = pa.LargeListArray if large else pa.ListArray
-    made: ArrowArray = kind.from_arrays(offsets, _extract_member(whole.values, name))
-    return made
+    kind = pa.LargeListArray if is_large else pa.ListArray
+    member_lists: ArrowArray = kind.from_arrays(offsets, _extract_member(lists.values, name))
+    return member_lists
 
 
 def _is_list_member(kind: Any, name: str) -> bool:

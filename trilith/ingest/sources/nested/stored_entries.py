@@ -58,8 +58,8 @@ def extract_map_value(column: ArrowArray, name: str) -> ArrowArray:
         key: Any = pa.scalar(name).cast(maps.type.key_type)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
         return pa.nulls(len(column))
-    found: ArrowArray = pc.map_lookup(maps, key, "last")
-    return found
+    values: ArrowArray = pc.map_lookup(maps, key, "last")
+    return values
 
 
 def nested_key_names(column: ArrowArray, name: str) -> Iterator[str]:
@@ -82,6 +82,7 @@ def _as_maps(column: Any) -> Any:
     fields = key_value_fields(column.type)
     if fields is None:
         raise TypeError(f"{column.type} is not a map or a key-value list")
+
     structs = column.flatten()
     lengths = pc.list_value_length(column).fill_null(0).to_numpy(zero_copy_only=False)
     keys, values = (pc.struct_field(structs, [field.name]) for field in fields)
@@ -91,6 +92,7 @@ def _as_maps(column: Any) -> Any:
         lengths = np.bincount(rows, minlength=len(column))
         keys = keys.filter(pa.array(present))
         values = values.filter(pa.array(present))
+
     offsets: Any = pa.array(np.append(0, np.cumsum(lengths)).astype(np.int32))
     return pa.MapArray.from_arrays(offsets, keys, values)
 
@@ -100,6 +102,8 @@ def unwrap_typed_values(column: Any) -> ArrowArray:
     kind = column.type
     names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]
-    used = [array for array in typed if array.null_count < len(array)] or typed[:1] or [column]
+    used = [array for array in typed if array.null_count < len(array)]
+    if not used:
+        used = [typed[0] if typed else column]
     merged: ArrowArray = pc.coalesce(*unify_types(used)) if len(used) > 1 else used[0]
     return merged

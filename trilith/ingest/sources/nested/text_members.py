@@ -32,8 +32,8 @@ class TextMembersReader:
     """A reader wrapper that resolves dotted names inside JSON strings. See with_json_members()."""
 
     def __init__(self, make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> None:
-        outer = [name[:i] for name in select for i, sign in enumerate(name) if sign == "." and i]
-        self._reader = make(list(dict.fromkeys([*select, *outer])))
+        prefixes = [prefix for name in select for prefix in _dotted_prefixes(name)]
+        self._reader = make(list(dict.fromkeys([*select, *prefixes])))
         self._select = select
 
     def columns(self, file: DataFile) -> Sequence[str]:
@@ -65,11 +65,16 @@ class TextMembersReader:
         return replace(chunk, columns=batch)
 
 
-def _resolve_column(there: dict[str, ArrowArray], name: str, size: int) -> ArrowArray:
+def _dotted_prefixes(name: str) -> list[str]:
+    """Return the columns that could contain a member, such as "a" and "a.b" for "a.b.c"."""
+    return [name[:dot] for dot in range(1, len(name)) if name[dot] == "."]
+
+
+def _resolve_column(columns: dict[str, ArrowArray], name: str, size: int) -> ArrowArray:
     """Return the column with this name, or a member of another column's JSON strings, or nulls."""
-    if name in there:
-        return there[name]
-    for i in range(len(name) - 1, 0, -1):
-        if name[i] == "." and name[:i] in there:
-            return extract_json_member(there[name[:i]], name[i + 1 :])
+    if name in columns:
+        return columns[name]
+    for prefix in reversed(_dotted_prefixes(name)):
+        if prefix in columns:
+            return extract_json_member(columns[prefix], name.removeprefix(f"{prefix}."))
     return pa.nulls(size)

@@ -20,7 +20,7 @@ from trilith.model.features.slates import slate_keys
 from trilith.model.fids import column_fids
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F64, I64
     from trilith.ingest.stream.events import EventChunk
@@ -28,7 +28,13 @@ if TYPE_CHECKING:
     # Yields the chunks of a file from a record on.
     Read = Callable[[str, int], Iterator[EventChunk]]
 
-_FILES, _VALUES, _ROWS, _FEWEST_ROWS = 32, 1 << 22, 1 << 18, 256
+# The sample comes from at most _FILES files, and has at most _VALUES values in _ROWS records. Each file may still
+# give _FEWEST_ROWS.
+_FILES = 32
+_VALUES = 1 << 22
+_ROWS = 1 << 18
+_FEWEST_ROWS = 256
+# The sizes of the blocks of consecutive records whose means are tested.
 _BLOCK_ROWS = 2, 8, 64, 512
 # A random order passes each test except once in 30,000 times. A false alarm only costs the shuffle.
 _SIGMAS = 4
@@ -60,57 +66,91 @@ def check_order(
     length: The number of records of a source that cannot count them.
     """
     chosen = np.linspace(0, len(files) - 1, min(len(files), _FILES)).astype(int).tolist()
-    rows = max(_FEWEST_ROWS, min(_ROWS, _VALUES // max(1, len(columns))) // max(1, len(chosen)))
-    parts: list[F64] = []
-    origins: list[int] = []
-    for number, at in enumerate(chosen):
+    total_rows = min(_ROWS, _VALUES // max(1, len(columns)))
+    rows_per_file = max(_FEWEST_ROWS, total_rows // max(1, len(chosen)))
+
+    parts: list[F64] = []  # each float64[columns, records]
+    file_numbers: list[int] = []
+    for number, index in enumerate(chosen):
         with suppress(SourceError):  # training reports a damaged file
-            for batch in _sample(read, files[at], rows, length):
+            for batch in _sample(read, files[index], rows_per_file, length):
                 keys = slate_keys(batch, [slate or ""], USUAL_MISSING)
                 firsts = np.sort(np.unique(keys, return_index=True)[1])
-                parts.append(
-                    np.array([_to_numbers(batch, *own)[firsts] for own in columns.items()])
-                )
-                origins += [number] * len(firsts)
+                values = [
+                    _to_numbers(batch, name, is_id)[firsts] for name, is_id in columns.items()
+                ]
+                parts.append(np.array(values))
+                file_numbers += [number] * len(firsts)
+
+    if not file_numbers:
+        return OrderFindings(is_ordered=False, files_differ=False, drifting=())
+    return _test_sample(dict(zip(columns, np.hstack(parts), strict=True)), np.array(file_numbers))
+
+
+def _test_sample(columns: Mapping[str, F64], file_numbers: I64) -> OrderFindings:
+    positions = np.arange(len(file_numbers))
+    fifths = 5 * positions // len(positions)
+
     is_ordered = files_differ = False
     drifts: dict[str, float] = {}
-    for name, values in zip(columns, np.hstack(parts) if origins else (), strict=False):
-        _, distinct, counts = np.unique(values, return_inverse=True, return_counts=True)
-        ranks = (counts.cumsum() - counts / 2)[distinct]
-        if len(counts) > 1:
-            scores = (ranks - ranks.mean()) / ranks.std()
-            places = np.arange(len(ranks))
-            share = _explained_share(scores, np.array(origins))
-            files_differ |= share > _BETWEEN_PARTS
-            is_ordered |= share > 0 or any(
-                _explained_share(scores, places // size) for size in _BLOCK_ROWS
-            )
-            if (drift := _explained_share(scores, 5 * places // len(places))) > _BETWEEN_PARTS:
-                drifts[name] = drift
+    for name, values in columns.items():
+        scores = _standardized_ranks(values)
+        if scores is None:
+            continue
+
+        file_share = _explained_share(scores, file_numbers)
+        files_differ |= file_share > _BETWEEN_PARTS
+        block_shares = (_explained_share(scores, positions // size) for size in _BLOCK_ROWS)
+        is_ordered |= file_share > 0 or any(block_shares)
+
+        drift = _explained_share(scores, fifths)
+        if drift > _BETWEEN_PARTS:
+            drifts[name] = drift
+
     drifting = sorted(drifts, key=lambda name: -drifts[name])
     return OrderFindings(is_ordered, files_differ, tuple(drifting))
 
 
+def _standardized_ranks(values: F64) -> F64 | None:
+    """Return the z-scores of the values' ranks, or None for a constant. Ties share their mean rank."""
+    _, inverse, counts = np.unique(values, return_inverse=True, return_counts=True)
+    if len(counts) <= 1:
+        return None
+    ranks = (counts.cumsum() - counts / 2)[inverse]
+    scores: F64 = (ranks - ranks.mean()) / ranks.std()
+    return scores
+
+
 def _sample(read: Read, file: str, rows: int, length: int) -> Iterator[pa.RecordBatch]:
-    """Yield up to `rows` records of a file: the first ones, and three more runs, of which one is at its end."""
+    """Yield up to `rows` records of a file: the first 5/8 of them, and three spaced runs that end with the file."""
     run = rows // 8
-    spans = [(0, 5 * run)]
-    for begin, end in spans:
-        chunks = read(file, begin)
-        try:
-            for chunk in chunks:
-                if count := int(chunk.offsets.searchsorted(end)):
-                    yield chunk.columns.slice(0, count)
-                if chunk.span.end >= end:
-                    if not begin:
-                        length = count_records(partial(read, file), default=length)
-                        step = max(run, (length - end) // 3)
-                        spans += [(max(end, at - run), at) for at in range(length, end + 2, -step)][
-                            ::-1
-                        ]
-                    break
-        finally:
-            close_stream(chunks)
+    head_end = 5 * run
+    is_long_enough = yield from _read_range(read, file, 0, head_end)
+    if not is_long_enough:
+        return
+
+    length = count_records(partial(read, file), default=length)
+    step = max(run, (length - head_end) // 3)
+    # The division leaves up to 2 records, which must not become a fourth run.
+    for end in reversed(range(length, head_end + 2, -step)):
+        yield from _read_range(read, file, max(head_end, end - run), end)
+
+
+def _read_range(
+    read: Read, file: str, begin: int, end: int
+) -> Generator[pa.RecordBatch, None, bool]:
+    """Yield the records [begin, end), and return whether the file reaches `end`."""
+    chunks = read(file, begin)
+    try:
+        for chunk in chunks:
+            count = int(chunk.offsets.searchsorted(end))
+            if count:
+                yield chunk.columns.slice(0, count)
+            if chunk.span.end >= end:
+                return True
+    finally:
+        close_stream(chunks)
+    return False
 
 
 def _to_numbers(batch: pa.RecordBatch, name: str, is_id: bool) -> F64:

@@ -28,19 +28,23 @@ LABELS = -1
 
 def partition_name_in_pass(partition: str, number: int) -> str:
     """Return a partition's name in a pass: unchanged in pass 0, and "name#number" in later passes."""
-    return f"{partition}#{'labels' if number == LABELS else number}" if number else partition
+    if number == 0:
+        return partition
+    return f"{partition}#{'labels' if number == LABELS else number}"
 
 
 def pass_number(name: str) -> int:
     """Return the number of the pass that a partition name belongs to."""
-    found = _LATER.fullmatch(name)
-    return 0 if found is None else LABELS if found[2] == "labels" else int(found[2])
+    match = _LATER.fullmatch(name)
+    if match is None:
+        return 0
+    return LABELS if match[2] == "labels" else int(match[2])
 
 
 def strip_pass_suffix(name: str) -> str:
     """Return a partition name without its pass suffix."""
-    found = _LATER.fullmatch(name)
-    return found[1] if found else name
+    match = _LATER.fullmatch(name)
+    return match[1] if match else name
 
 
 def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[str, int]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 import pickle
 import threading
 import weakref
@@ -34,11 +36,13 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import RejectedRecord
 
 # The records that are held before they are written to their buckets, and the size at which those go to disk.
-_HELD_BYTES, _SPOOLED_BYTES = 32 << 20, 16 << 20
+_HELD_BYTES = 32 << 20
+_SPOOLED_BYTES = 16 << 20
 # A bucket holds about one chunk, unless that needs more buckets than this.
 _MOST_BUCKETS = 4_096
 # Counts are used per block of this many records, so a longer file keeps runs of neighbors together.
-COUNTS_BLOCK, _COUNTS_RUN = 1 << 18, 32
+COUNTS_BLOCK = 1 << 18
+_COUNTS_RUN = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +113,8 @@ class Shuffler:
         return () if self.rule is None else self._check_order(self.rule, [*files], read).drifting
 
     def _check_order(self, rule: ShuffleRule, files: Sequence[str], read: Read) -> OrderFindings:
-        if (key := tuple(files)) not in self._findings:
+        key = tuple(files)
+        if key not in self._findings:
             self._findings[key] = check_order(read, files, rule.columns, rule.slate)
         return self._findings[key]
 
@@ -124,21 +129,24 @@ class Shuffler:
     ) -> Iterator[EventChunk]:
         """Yield a shuffled partition's chunks from the offset `begin`. Raises SourceError."""
         part = FilePart.from_name(partition)
-        at = 0
         size = (part.end or 0) - part.first
         if begin > size:
             raise CutShortError(partition, begin, part.file, size)
         if begin == size:
             return
+
         try:
             with self._partition_locks.setdefault(partition, threading.Lock()):
                 if partition not in self._buckets:
                     self._buckets[partition] = self._write_buckets(part, size, begin, in_file_order)
+
+            end = 0
             for bucket in self._buckets[partition]:
-                first, at = at, at + sum(piece.records for piece in bucket)
-                if at > max(begin, first):
+                first = max(begin, end)
+                end += sum(piece.records for piece in bucket)
+                if end > first:
                     pieces = [self._load(piece.position) for piece in bucket]
-                    yield _sorted_chunk(_join(pieces), Span(partition, max(begin, first), at))
+                    yield _sorted_chunk(_join(pieces), Span(partition, first, end))
         except OSError as error:
             raise SourceError(
                 partition,
@@ -150,12 +158,13 @@ class Shuffler:
     def _write_buckets(
         self, part: FilePart, size: int, begin: int, read: Callable[[], Iterator[EventChunk]]
     ) -> list[list[_Bucket]]:
-        count = min(-(-size // DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
+        count = min(math.ceil(size / DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
         buckets: list[list[_Bucket]] = [[] for _ in range(count)]
         held = list[_Piece]()
         held_bytes = 0
         end = 0
         ties = _tie_bounds(read(), part, size) if part.order and part.order.time else None
+
         for chunk in read():
             held.append(_with_keys(chunk, part, ties))
             held_bytes += held[-1].rows.nbytes + 2 * held[-1].keys.nbytes
@@ -163,10 +172,12 @@ class Shuffler:
             if held_bytes >= _HELD_BYTES or end == size:
                 for number, piece in _split(_join(held), count):
                     with self._lock:
-                        buckets[number].append(_Bucket(len(piece.keys), self._file.seek(0, 2)))
+                        position = self._file.seek(0, os.SEEK_END)
+                        buckets[number].append(_Bucket(len(piece.keys), position))
                         pickle.dump(piece, self._file)
                 held = []
                 held_bytes = 0
+
         if end < size:  # the order of the other records would change
             raise SourceError(
                 part.name,
@@ -196,8 +207,9 @@ def _tie_bounds(chunks: Iterator[EventChunk], part: FilePart, size: int) -> I64:
     last = np.zeros(1, np.uint64)
     for chunk in chunks:
         times = _column_keys(chunk.columns, part.order.time if part.order else None, part)
-        last = np.append(last[-1:], times[is_in_slate(times)])
-        bounds.append(chunk.offsets[is_in_slate(times)][np.diff(last) != 0])
+        has_time = is_in_slate(times)
+        last = np.append(last[-1:], times[has_time])  # starts with the previous chunk's last time
+        bounds.append(chunk.offsets[has_time][np.diff(last) != 0])
     return np.unique(np.concatenate(bounds))
 
 
@@ -206,6 +218,7 @@ def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
     order = part.order
     rows = decode_columns(chunk.columns)
     assert order is not None  # noqa: S101  # only shuffled parts get here
+
     numbers: I64 = np.arange(chunk.span.begin, chunk.span.end) + part.first
     name, fingerprint = parse_partition_name(part.file)
     content = name if fingerprint is None else fingerprint.digest
@@ -218,39 +231,52 @@ def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
         has_slate = is_in_slate(slates)
         keys[chunk.offsets[has_slate] - chunk.span.begin] = slates[has_slate]
     keys = salted_hash(keys, order.seed) >> np.uint64(64 - KEY_BITS)
-    if ties is not None:  # scale the keys of each tie into its share of their range
-        tie = ties.searchsorted(numbers - part.first, "right") - 1
-        first, end = (ties[tie + side] * ((1 << KEY_BITS) // ties[-1]) for side in (0, 1))
-        keys = (first + (keys / (1 << KEY_BITS) * (end - first)).astype(np.int64)).view(np.uint64)
+    if ties is not None:
+        keys = _scale_into_ties(keys, numbers - part.first, ties)
+
     rows = rows.append_column(FILE_RECORD, arrow_array(chunk.offsets + part.first))
     rejected = [replace(bad, in_file=bad.offset + part.first) for bad in chunk.rejected]
     return _Piece(numbers, keys.view(np.int64), rows, rejected)
 
 
+def _scale_into_ties(keys: U64, offsets: I64, ties: I64) -> U64:
+    """Give each run of equal times its own share of the range of keys, so that the runs keep their order."""
+    key_range = 1 << KEY_BITS
+    keys_per_record = key_range // ties[-1]
+    tie = ties.searchsorted(offsets, "right") - 1
+    first = ties[tie] * keys_per_record
+    end = ties[tie + 1] * keys_per_record
+    scaled: I64 = first + (keys / key_range * (end - first)).astype(np.int64)
+    return scaled.view(np.uint64)
+
+
 def _join(pieces: Sequence[_Piece]) -> _Piece:
     numbers, keys, rows, rejected = zip(*pieces, strict=True)
-    columns = concat_batches([own for own in rows if own.num_rows] or rows[:1])
-    every = [bad for own in rejected for bad in own]
-    return _Piece(np.concatenate(numbers), np.concatenate(keys), columns, every)
+    columns = concat_batches([part for part in rows if part.num_rows] or rows[:1])
+    all_rejected = [bad for part in rejected for bad in part]
+    return _Piece(np.concatenate(numbers), np.concatenate(keys), columns, all_rejected)
 
 
 def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
     """Yield the records of each of `count` equal ranges of keys that has any, in file order."""
-    buckets = piece.keys * count >> KEY_BITS
+    buckets = (piece.keys * count) >> KEY_BITS
     first = piece.numbers[0]
     row_of = np.full(len(buckets), -1)
     row_of[piece.rows[FILE_RECORD].to_numpy() - first] = np.arange(piece.rows.num_rows)
+
     rejected: dict[int, list[RejectedRecord]] = {}
     for bad in piece.rejected:
         rejected.setdefault(int(buckets[bad.in_file - first]), []).append(bad)
+
     order = np.argsort(buckets.astype(np.int16), kind="stable")
     bounds = buckets[order].searchsorted(np.arange(count + 1)).tolist()
     for number, (begin, end) in enumerate(pairwise(bounds)):
-        if len(own := order[begin:end]):
-            rows = piece.rows.take(arrow_array(row_of[own][row_of[own] >= 0]))
+        records = order[begin:end]
+        if len(records):
+            rows = piece.rows.take(arrow_array(row_of[records][row_of[records] >= 0]))
             yield (
                 number,
-                _Piece(piece.numbers[own], piece.keys[own], rows, rejected.get(number, [])),
+                _Piece(piece.numbers[records], piece.keys[records], rows, rejected.get(number, [])),
             )
 
 
@@ -259,16 +285,23 @@ def _sorted_chunk(bucket: _Piece, span: Span) -> EventChunk:
     order = np.argsort(bucket.keys, kind="stable")
     offsets = np.empty(len(order), np.int64)
     offsets[order] = np.arange(span.end - len(order), span.end)
-    of_rows = offsets[bucket.numbers.searchsorted(bucket.rows[FILE_RECORD].to_numpy())]
-    rows = np.argsort(of_rows)[np.count_nonzero(of_rows < span.begin) :]
-    places = offsets[bucket.numbers.searchsorted([bad.in_file or 0 for bad in bucket.rejected])]
-    rejected = [
-        replace(bucket.rejected[at], partition=span.partition, offset=int(places[at]))
-        for at in np.argsort(places)
-        if places[at] >= span.begin
+
+    row_offsets = offsets[bucket.numbers.searchsorted(bucket.rows[FILE_RECORD].to_numpy())]
+    rows = np.argsort(row_offsets)[np.count_nonzero(row_offsets < span.begin) :]
+
+    rejected_offsets = offsets[
+        bucket.numbers.searchsorted([bad.in_file or 0 for bad in bucket.rejected])
     ]
+    rejected = [
+        replace(
+            bucket.rejected[index], partition=span.partition, offset=int(rejected_offsets[index])
+        )
+        for index in np.argsort(rejected_offsets)
+        if rejected_offsets[index] >= span.begin
+    ]
+
     size = span.end - span.begin
     skipped = size - len(rows) - len(rejected)
     keys = bucket.keys[order[-size:]]
     columns = bucket.rows.take(arrow_array(rows))
-    return EventChunk(span, of_rows[rows], columns, rejected, skipped, keys=keys)
+    return EventChunk(span, row_offsets[rows], columns, rejected, skipped, keys=keys)

@@ -66,7 +66,8 @@ class MappedTable:
         bound = {
             path[0]: self._bind_column(self._columns[path[0]], list(fields), "") for path in paths
         }
-        wanted = {found for path in paths if (found := _stored_path(bound, path))}
+        wanted = {_stored_path(bound, path) for path in paths} - {()}
+
         # Without any column, the number of rows would be lost.
         for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
             arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
@@ -85,12 +86,15 @@ class MappedTable:
         return self._bind_children(column, stored, f"{name}.")
 
     def _bind_children(self, column: Column, stored: Any, prefix: str) -> _ColumnBinding:
+        """Bind a struct's members by ID or name, and the parts of a list or map by position."""
         inner = child_fields(stored.type)
         if pt.is_struct(column.type) and pt.is_struct(stored.type):
             children = [self._bind_column(child, inner, prefix) for child in column.children]
         elif len(inner) == len(column.children) and not pt.is_struct(stored.type):
             pairs = zip(column.children, inner, strict=True)
-            children = [self._bind_children(child, own, prefix) for child, own in pairs]
+            children = [
+                self._bind_children(child, stored_child, prefix) for child, stored_child in pairs
+            ]
         else:
             children = []
         return _ColumnBinding(
@@ -98,6 +102,7 @@ class MappedTable:
         )
 
     def _find_stored_field(self, column: Column, fields: Sequence[Any], name: str) -> Any:
+        """Return the file's field for a column, by field ID or else by name, or None."""
         by_id = {
             int(candidate.metadata[FIELD_ID]): candidate
             for candidate in fields
@@ -105,6 +110,7 @@ class MappedTable:
         }
         if by_id and column.field_id is not None:
             return by_id.get(column.field_id)
+
         if column.stored_names is None:
             raise SourceError(
                 self._file.partition,
@@ -112,11 +118,11 @@ class MappedTable:
                 f"{self._file} has no field IDs, and column {name} was renamed or replaced. Set the table "
                 "property schema.name-mapping.default, or rewrite the file",
             )
-        found = [candidate for candidate in fields if candidate.name in column.stored_names]
-        if not found and column.ignores_case:
+        matches = [candidate for candidate in fields if candidate.name in column.stored_names]
+        if not matches and column.ignores_case:
             names = {name.lower() for name in column.stored_names}
-            found = [candidate for candidate in fields if candidate.name.lower() in names]
-        return found[0] if found else None
+            matches = [candidate for candidate in fields if candidate.name.lower() in names]
+        return matches[0] if matches else None
 
 
 def _stored_path(bound: Mapping[str, _ColumnBinding], path: ColumnPath) -> ColumnPath:
@@ -138,6 +144,7 @@ def _bound_column_values(binding: _ColumnBinding, arrays: Mapping[str, Any], row
 
 
 def _is_identity_binding(binding: _ColumnBinding) -> bool:
+    """Return whether the file stores all nested members under the table's names and in its order."""
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
         stored = [child.stored.name if child.stored is not None else None for child in children]
@@ -147,14 +154,17 @@ def _is_identity_binding(binding: _ColumnBinding) -> bool:
 
 
 def _apply_binding(binding: _ColumnBinding, array: Any) -> Any:
+    """Rebuild a stored array with the table's names and order of nested members."""
     if _is_identity_binding(binding):
         return array
+
     children = list(binding.children.values())
     nulls = array.is_null() if array.null_count else None
     if pt.is_struct(array.type):
         arrays = {name: array.field(name) for name in array.type.names}
         members = [_bound_column_values(child, arrays, len(array)) for child in children]
         return pa.StructArray.from_arrays(members, list(binding.children), mask=nulls)
+
     if pt.is_fixed_size_list(array.type):
         array = array.cast(pa.list_(array.type.value_type))
     # Arrow accepts a mask only with offsets that are not a slice.

@@ -68,11 +68,14 @@ class _DeltaTableAdapter:
         table: Any = self._load()
         self._table = table
         self._folder = folder
-        if unknown := {*(table.protocol().reader_features or ())} - _KNOWN_FEATURES:
+
+        unknown = set(table.protocol().reader_features or ()) - _KNOWN_FEATURES
+        if unknown:
             raise SourceSpecError(
                 f"the table uses {', '.join(sorted(unknown))}, which is not supported; export the rows "
                 "to plain Parquet files"
             )
+
         mode = table.metadata().configuration.get(f"{_MAPPING}.mode", "none").lower()
         schema: Any = pa.schema(table.schema().to_arrow())
         fields = json.loads(table.schema().to_json())["fields"]
@@ -105,44 +108,50 @@ class _DeltaTableAdapter:
             name for name in ("path", "num_records", "partition") if name in actions.schema.names
         ]
         types = {column.name: column.type for column in self._columns}
-        return [
-            TableFile(
-                *self._resolve_path(action["path"]),
-                action.get("num_records"),
-                {
-                    name: pa.scalar(value, types[name])
-                    for name, value in (action.get("partition") or {}).items()
-                    if name in types
-                },
+
+        files = []
+        for action in actions.select(names).to_pylist():
+            values = action.get("partition") or {}
+            constants = {
+                name: pa.scalar(value, types[name])
+                for name, value in values.items()
+                if name in types
+            }
+            files.append(
+                TableFile(*self._resolve_path(action["path"]), action.get("num_records"), constants)
             )
-            for action in actions.select(names).to_pylist()
-        ]
+        return files
 
     def _deleted_rows(self, actions: Any) -> Mapping[str, I64]:
+        """Return the rows that deletion vectors remove, by partition name."""
         if "deletion_vector" not in actions.schema.names:
             return {}
+
+        # The library names the file of each vector by its URL.
         base = self._table.table_uri
-        names = {
-            _normalize_url(path if _ABSOLUTE.match(path) else base + path): self._resolve_path(
-                path
-            )[0]
-            for path in actions["path"].filter(actions["deletion_vector"].is_valid()).to_pylist()
-        }
-        found = {}
-        vectors: Any = (
-            pa.RecordBatchReader.from_stream(self._table.deletion_vectors()) if names else ()
-        )
+        names = {}
+        for path in actions["path"].filter(actions["deletion_vector"].is_valid()).to_pylist():
+            partition, _, _ = self._resolve_path(path)
+            url = path if _ABSOLUTE.match(path) else base + path
+            names[_normalize_url(url)] = partition
+        if not names:
+            return {}
+
+        deleted = {}
+        vectors: Any = pa.RecordBatchReader.from_stream(self._table.deletion_vectors())
         for batch in vectors:
             for uri, kept in zip(
                 batch["filepath"].to_pylist(), batch["selection_vector"], strict=True
             ):
                 mask = kept.values.to_numpy(zero_copy_only=False)
-                found[names.get(_normalize_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
-        if missing := sorted({*names.values()} - found.keys()):
+                deleted[names.get(_normalize_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
+
+        missing = sorted(set(names.values()) - deleted.keys())
+        if missing:
             raise SourceSpecError(
                 f"the deletion vector of {missing[0]} was not found. Apply it with REORG TABLE ... APPLY (PURGE)"
             )
-        return found
+        return deleted
 
     def _stored_files(self) -> Sequence[TableFile]:
         return [
@@ -154,7 +163,7 @@ class _DeltaTableAdapter:
 
     def _oldest_files(self) -> Sequence[TableFile]:
         paths = self._folder.filesystem.ls(f"{self._folder.root}/{DELTA_LOG}", detail=False)
-        versions = [int(found[1]) for found in map(_CHECKPOINT.search, paths) if found]
+        versions = [int(match[1]) for match in map(_CHECKPOINT.search, paths) if match]
         if not versions:
             return ()
         return self._table_files(pa.table(self._load(version=min(versions)).get_add_actions()))
@@ -174,15 +183,14 @@ class _DeltaTableAdapter:
                 )
 
     def _parse_commit(self, actions: Sequence[Any]) -> Commit:
-        adds, removes = (
-            {unquote(action[kind]["path"]): action[kind] for action in actions if action.get(kind)}
-            for kind in ("add", "remove")
-        )
+        adds = _file_actions(actions, "add")
+        removes = _file_actions(actions, "remove")
         is_compaction = not any(
             action["dataChange"] for action in (*adds.values(), *removes.values())
         )
         if is_compaction and not removes:  # only the metadata of files changed
             return Commit((), ())
+
         # A file that gets another deletion vector is removed and added again.
         added = [
             self._to_table_file(action) for path, action in adds.items() if path not in removes
@@ -190,6 +198,7 @@ class _DeltaTableAdapter:
         removed = [
             self._to_table_file(action) for path, action in removes.items() if path not in adds
         ]
+
         info: Any = next(
             (action["commitInfo"] for action in actions if action.get("commitInfo")), {}
         )
@@ -208,16 +217,17 @@ class _DeltaTableAdapter:
         )
 
     def _partition_constants(self, values: Mapping[str, str | None]) -> Constants:
-        found = {}
+        constants = {}
         for name, text in values.items():
-            if (column := self._by_physical_name.get(name)) is not None:
+            column = self._by_physical_name.get(name)
+            if column is not None:
                 with suppress(pa.ArrowException):  # the column had another type then
-                    found[column.name] = _parse_log_value(text or None, column.type)
-        return found
+                    constants[column.name] = _parse_log_value(text or None, column.type)
+        return constants
 
     def _column_bounds(self, stats: str | None) -> Bounds:
         logged = json.loads(stats or "{}")
-        found = {}
+        bounds = {}
         for name, column in self._by_physical_name.items():
             values = [(logged.get(side) or {}).get(name) for side in ("minValues", "maxValues")]
             if has_bounds(column.type) and None not in values:
@@ -225,26 +235,33 @@ class _DeltaTableAdapter:
                     low, high = (
                         _parse_log_value(str(value), column.type).as_py() for value in values
                     )
-                    is_time = pa.types.is_timestamp(column.type)
-                    found[column.name] = (
-                        (low - _TRUNCATION, high + _TRUNCATION) if is_time else (low, high)
-                    )
-        return found
+                    if pa.types.is_timestamp(column.type):
+                        low -= _TRUNCATION
+                        high += _TRUNCATION
+                    bounds[column.name] = low, high
+        return bounds
+
+
+def _file_actions(actions: Sequence[Any], kind: str) -> dict[str, Any]:
+    """Return a commit's actions of the kind "add" or "remove", by path."""
+    return {unquote(action[kind]["path"]): action[kind] for action in actions if action.get(kind)}
 
 
 def _to_column(field: Any, arrow: Any, mode: str) -> Column:
+    """Combine a field of Delta's JSON schema with its Arrow field. `mode` is the column mapping mode."""
     kind = field["type"]
-    about = field.get("metadata") or {}
+    metadata = field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):
         parts = (name for name in ("elementType", "keyType", "valueType") if name in kind)
         children = kind.get("fields") or [{"name": name, "type": kind[name]} for name in parts]
+
     name = field["name"]
     return Column(
         name,
         arrow.type,
-        [name if mode == "none" else about.get(f"{_MAPPING}.physicalName", name)],
-        about.get(f"{_MAPPING}.id") if mode == "id" else None,
+        [name if mode == "none" else metadata.get(f"{_MAPPING}.physicalName", name)],
+        metadata.get(f"{_MAPPING}.id") if mode == "id" else None,
         [_to_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)],
         ignores_case=True,
     )

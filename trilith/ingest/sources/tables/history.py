@@ -53,9 +53,9 @@ class CommitHistory:
     def find_removal(self, name: str) -> tuple[int, TableFile] | None:
         """Return the index of the newest commit that removed a file, and the file's metadata, or None."""
         index = self._next_commit_index(lambda: self._removed.get(name, {}), -1)
-        return (
-            None if index is None else (index, self.with_stats(self._removed[name][index], index))
-        )
+        if index is None:
+            return None
+        return index, self.with_stats(self._removed[name][index], index)
 
     def with_stats(self, file: TableFile, removed_at: int) -> TableFile:
         """Return a removed file with the statistics that were logged when it was added."""
@@ -76,6 +76,7 @@ class CommitHistory:
     def _next_commit_index(
         self, known: Callable[[], Mapping[int, TableFile]], after: int
     ) -> int | None:
+        """Load older commits until `known` has an index above `after`, and return that index or None."""
         while True:
             index = next((version for version in known() if version > after), None)
             if index is not None or not self._load_next_commit():
@@ -101,6 +102,7 @@ class CommitHistory:
         except Exception as error:  # the libraries raise errors of many kinds
             self._reset()
             raise _unreadable_log_error(error) from error
+
         for part in _split_by_partition(commit):
             for file in part.added:
                 self._added[file.partition][len(self._commits)] = file
@@ -113,11 +115,13 @@ class CommitHistory:
 
     def _expired_commits_summary(self) -> Commit:
         mentioned = {*self._added, *self._earlier_files}
+        stored = self._table.stored_files() if self._earlier_files else ()
         removed = [
             file
-            for file in (self._table.stored_files() if self._earlier_files else ())
+            for file in stored
             if file.partition not in mentioned and self._position(file.partition) is not None
         ]
+
         # Files that were already read take their share of repeated rows first.
         added = sorted(
             self._earlier_files.values(),
@@ -128,15 +132,18 @@ class CommitHistory:
 
 def _split_by_partition(commit: Commit) -> Sequence[Commit]:
     """Split a commit that only rewrites existing rows into one commit per table partition, if possible."""
-    if (
-        not commit.is_copy_only
-        or len({file.layout for file in (*commit.added, *commit.removed)}) != 1
-    ):
+    layouts = {file.layout for file in (*commit.added, *commit.removed)}
+    if not commit.is_copy_only or len(layouts) != 1:
         return [commit]
+
     groups: dict[Hashable, tuple[list[TableFile], list[TableFile]]] = defaultdict(lambda: ([], []))
-    for side, files in enumerate((commit.added, commit.removed)):
-        for file in files:
-            groups[frozenset(file.constants.items())][side].append(file)
+    for file in commit.added:
+        added, _ = groups[frozenset(file.constants.items())]
+        added.append(file)
+    for file in commit.removed:
+        _, removed = groups[frozenset(file.constants.items())]
+        removed.append(file)
+
     if not all(removed for _, removed in groups.values()):
         return [commit]
     return [replace(commit, added=added, removed=removed) for added, removed in groups.values()]

@@ -62,7 +62,8 @@ def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable
     table = _load_from_catalog(identifier, properties)
     location = table.metadata.location.rstrip("/")
     folder = None
-    if re.match(r"(?!file|hdfs)\w+://", location) and any(map(_STORAGE.match, table.io.properties)):
+    is_object_store = re.match(r"(?!file|hdfs)\w+://", location)
+    if is_object_store and any(map(_STORAGE.match, table.io.properties)):
         filesystem = _CatalogFileSystem(table, partial(_load_from_catalog, identifier, properties))
         folder = TableFolder(filesystem, filesystem._strip_protocol(location))  # noqa: SLF001
     return _IcebergTableAdapter(table.metadata, folder).current_snapshot()
@@ -72,8 +73,8 @@ def _load_from_catalog(identifier: str, properties: Mapping[str, str]) -> Any:
     from pyiceberg.catalog import load_catalog
     from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError
 
-    own = {**_FSSPEC, "init_catalog_tables": "false", **properties}
-    with load_catalog(own.pop("name", None), **own) as catalog:
+    settings = {**_FSSPEC, "init_catalog_tables": "false", **properties}
+    with load_catalog(settings.pop("name", None), **settings) as catalog:
         try:
             return catalog.load_table(identifier)
         except (NoSuchNamespaceError, NoSuchTableError) as error:
@@ -101,10 +102,13 @@ class _CatalogFileSystem:
     def _configure_from_table(self, table: Any) -> None:
         from pyiceberg.io.fsspec import FsspecFileIO
 
-        given = table.io.properties
-        fixed = table.catalog.properties
-        self._is_vended = any(given[n] != fixed.get(n) for n in given if _STORAGE.match(n))
-        self._io, self._renew_us = FsspecFileIO(given), SystemClock().now_us() + _RENEW_US
+        of_table = table.io.properties
+        of_catalog = table.catalog.properties
+        self._is_vended = any(
+            of_table[key] != of_catalog.get(key) for key in of_table if _STORAGE.match(key)
+        )
+        self._io = FsspecFileIO(of_table)
+        self._renew_us = SystemClock().now_us() + _RENEW_US
 
 
 class _IcebergTableAdapter:
@@ -146,6 +150,7 @@ class _IcebergTableAdapter:
                 "the table has equality delete files, which are not supported. Apply them with "
                 "rewrite_data_files, and remove the dangling deletes"
             ) from error
+
         deletes = {file.file_path: file for task in tasks for file in task.delete_files}
         formats = {
             file.file_format.name for file in (*(task.file for task in tasks), *deletes.values())
@@ -154,6 +159,7 @@ class _IcebergTableAdapter:
             raise SourceSpecError(
                 f"the table has files in the format {', '.join(other)}; rewrite them as Parquet"
             )
+
         files = {task.file.file_path: self._to_table_file(task.file) for task in tasks}
         names = {url: file.partition for url, file in files.items()}
         return LakeTable(
@@ -165,6 +171,7 @@ class _IcebergTableAdapter:
         )
 
     def _resolve_path(self, url: str) -> tuple[str, str, Any]:
+        """Return a file's partition name, path and file system, preferring the table's present folder."""
         folder = self._folder
         written = self._folder.locate(url)
         name = url.removeprefix(self._original_location)
@@ -172,6 +179,7 @@ class _IcebergTableAdapter:
         subfolder = name.rpartition("/")[0].partition("/")[0]
         if name == url or written[1] == here:
             return written
+
         if subfolder not in self._subfolder_exists:
             self._subfolder_exists[subfolder] = folder.filesystem.exists(here)
         return (name, here, folder.filesystem) if self._subfolder_exists[subfolder] else written
@@ -189,20 +197,20 @@ class _IcebergTableAdapter:
         """Return a data file's identity partition values, which the file itself may not contain as columns."""
         from pyiceberg.transforms import IdentityTransform
 
-        found = {}
-        for place, field in enumerate(self._metadata.specs()[file.spec_id].fields):
+        constants = {}
+        for index, field in enumerate(self._metadata.specs()[file.spec_id].fields):
             name = self._schema.find_column_name(field.source_id)
             if name is not None and isinstance(field.transform, IdentityTransform):
                 kind = self._to_arrow(self._schema.find_type(field.source_id))
-                found[name] = pa.scalar(file.partition[place], kind)
-        return found
+                constants[name] = pa.scalar(file.partition[index], kind)
+        return constants
 
     def _column_bounds(
         self, lower: Mapping[int, bytes] | None, upper: Mapping[int, bytes] | None
     ) -> Bounds:
         from pyiceberg.conversions import from_bytes
 
-        found = {}
+        bounds = {}
         for field in self._schema.fields:
             kind = self._to_arrow(field.field_type)
             stored = [(side or {}).get(field.field_id) for side in (lower, upper)]
@@ -210,11 +218,11 @@ class _IcebergTableAdapter:
                 # Bounds of a promoted column keep their earlier width.
                 with suppress(struct.error, ValueError):
                     low, high = (from_bytes(field.field_type, value) for value in stored if value)
-                    found[field.name] = (
+                    bounds[field.name] = (
                         pa.scalar(low, kind).as_py(),
                         pa.scalar(high, kind).as_py(),
                     )
-        return found
+        return bounds
 
     def _table_columns(self) -> Sequence[Column]:
         from pyiceberg.schema import index_by_id, index_name_by_id
@@ -225,21 +233,24 @@ class _IcebergTableAdapter:
             fields = list(mapping.root)
             for field in fields:
                 stored[field.field_id] = field.names
-                fields += field.fields
+                fields += field.fields  # the loop also visits nested fields
             return [
                 self._to_column(field, defaultdict(tuple, stored)) for field in self._schema.fields
             ]
+
         # Without a name mapping, a name identifies a column only if the two have always belonged together.
         pairs = {
             pair for schema in self._metadata.schemas for pair in index_name_by_id(schema).items()
         }
         current = index_name_by_id(self._schema)
         earlier = pairs - {*current.items()}
-        ids = {number for number, _ in earlier}
-        names = {name for _, name in earlier}
+        changed_ids = {field_id for field_id, _ in earlier}
+        changed_names = {name for _, name in earlier}
         unchanged = {
-            number: None if number in ids or current.get(number) in names else [field.name]
-            for number, field in index_by_id(self._schema).items()
+            field_id: None
+            if field_id in changed_ids or current.get(field_id) in changed_names
+            else [field.name]
+            for field_id, field in index_by_id(self._schema).items()
         }
         return [self._to_column(field, unchanged) for field in self._schema.fields]
 
@@ -252,11 +263,13 @@ class _IcebergTableAdapter:
             children = kind.fields
         else:
             children = [kind.element_field] if child_fields(arrow) else []
+
         if children and field.initial_default is not None:
             raise SourceSpecError(
                 f"the nested column {field.name} has a default value, which is not supported. Rewrite the table "
                 "without it"
             )
+
         return Column(
             name=field.name,
             type=arrow,
@@ -277,7 +290,9 @@ class _IcebergTableAdapter:
             except FileNotFoundError:  # it has expired
                 break
             if append is not None:
-                is_separate = min(times, default=append_ms) > snapshot.timestamp_ms or any(
+                # A transaction writes one metadata file, so a file between two snapshots separates them.
+                precedes_log = min(times, default=append_ms) > snapshot.timestamp_ms
+                is_separate = precedes_log or any(
                     snapshot.timestamp_ms <= time < append_ms for time in times
                 )
                 if commit.removed and not commit.is_compaction and not is_separate:
@@ -300,6 +315,7 @@ class _IcebergTableAdapter:
             for entry in manifest.fetch_manifest_entry(self, discard_deleted=False)
             if entry.snapshot_id == snapshot.snapshot_id
         ]
+
         added, removed = (
             [
                 self._to_table_file(entry.data_file)
@@ -308,6 +324,7 @@ class _IcebergTableAdapter:
             ]
             for status in ("ADDED", "DELETED")
         )
+
         commit = Commit(added, removed)
         operation = snapshot.summary.operation.value if snapshot.summary else None
         if operation in ("replace", "delete"):
@@ -342,16 +359,18 @@ def deleted_positions(
     from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
     from pyiceberg.table.puffin import PuffinFile
 
-    found: dict[str, list[I64]] = defaultdict(list)
+    positions: dict[str, list[I64]] = defaultdict(list)
     for delete in deletes:
         with io.new_input(delete.file_path).open() as raw:
             if delete.file_format.name == "PUFFIN":
                 for vector in deletion_vectors_from_puffin_file(PuffinFile(raw.read())):
-                    found[vector.referenced_data_file].append(vector.to_vector().to_numpy())
+                    positions[vector.referenced_data_file].append(vector.to_vector().to_numpy())
                 continue
             table: Any = pq.read_table(raw, columns=["file_path", "pos"])
         for url in table["file_path"].unique().to_pylist():
-            found[url].append(table["pos"].filter(pc.equal(table["file_path"], url)).to_numpy())
+            positions[url].append(table["pos"].filter(pc.equal(table["file_path"], url)).to_numpy())
     return {
-        names[url]: np.unique(np.concatenate(own)) for url, own in found.items() if url in names
+        names[url]: np.unique(np.concatenate(parts))
+        for url, parts in positions.items()
+        if url in names
     }

@@ -63,6 +63,7 @@ def current_metadata_path(filesystem: Any, folder: str) -> str:
     if all(map(_FILE_SYSTEM_VERSION.match, names)):
         # The hint is written after the commit, and can lag behind.
         return f"{log}/{names[0]}"
+
     name = _read_version_hint(filesystem, log, names)
     if name is None or _version_number(name) < _version_number(names[0]):
         reason = (
@@ -94,6 +95,8 @@ def _newest_metadata_file(filesystem: Any, log: str, names: list[str]) -> str:
         if name not in superseded:
             versions.append(_read_version(filesystem, log, name))
             superseded.update(versions[-1].earlier)
+
+    # A head is a version that no other version lists as its predecessor.
     heads = [version for version in versions if version.name not in superseded]
     newest = max(
         heads,
@@ -103,10 +106,11 @@ def _newest_metadata_file(filesystem: Any, log: str, names: list[str]) -> str:
             len(version.snapshots),
         ),
     )
-    own = [version for version in versions if version.table == newest.table]
+    same_table = [version for version in versions if version.table == newest.table]
     created_ms = min(
-        time for version in own for time in (version.written_ms, *version.earlier.values())
+        time for version in same_table for time in (version.written_ms, *version.earlier.values())
     )
+
     for other in heads:
         # A table with another UUID was dropped if it ended before this one began.
         is_past = (
@@ -140,5 +144,5 @@ def _read_version(filesystem: Any, log: str, name: str) -> _MetadataVersion:
 
 
 def _version_number(name: str) -> int:
-    found = _NUMBER.match(name)
-    return int(found[1]) if found else -1
+    match = _NUMBER.match(name)
+    return int(match[1]) if match else -1

@@ -47,6 +47,7 @@ def open_table(url: str) -> LakeTable | None:
         lacks_metadata = kind is None and _holds_only_iceberg_data(filesystem, root)
     except Exception:  # noqa: BLE001  # reported when the folder is listed
         return None
+
     if lacks_metadata:
         raise SourceSpecError(
             f"{redact_url(url)} holds the data files of an Iceberg table, but not the metadata that lists the current "
@@ -54,6 +55,7 @@ def open_table(url: str) -> LakeTable | None:
         )
     if kind is None:
         return None
+
     shown = f"{redact_url(url)} is {kind}"
     if kind == HUDI:
         raise SourceSpecError(
@@ -69,16 +71,19 @@ def open_table(url: str) -> LakeTable | None:
 
 def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool | int]) -> LakeTable:
     """Open an Iceberg table through a catalog, given by its name or its properties. Raises SourceSpecError."""
-    given = {"name": catalog} if isinstance(catalog, str) else catalog
+    settings = {"name": catalog} if isinstance(catalog, str) else catalog
     properties = {
         name: value if isinstance(value, str) else json.dumps(value)
-        for name, value in given.items()
+        for name, value in settings.items()
     }
-    secrets = [
-        secret
-        for name, value in properties.items()
-        for secret in ([value] if value and is_secret_name(name) else url_secrets(value))
-    ]
+
+    secrets = []
+    for name, value in properties.items():
+        if value and is_secret_name(name):
+            secrets.append(value)
+        else:
+            secrets += url_secrets(value)
+
     with _translate_errors(
         f"{redact_url(identifier)} is {ICEBERG} in a catalog", "iceberg", secrets
     ):
@@ -94,12 +99,14 @@ def enclosing_table(url: str, columns: Sequence[str]) -> LakeTable | None:
     folder, _, name = url.rstrip("/").rpartition("/")
     if name != ICEBERG_DATA or not folder:
         return None
+
     filesystem, root = resolve_filesystem(folder)
     try:
         if table_format(filesystem, root.rstrip("/")) != ICEBERG:
             return None
     except Exception:  # noqa: BLE001  # permission to read a folder need not include its parent
         return None
+
     try:
         table = open_table(folder)
     except SourceSpecError as error:
@@ -111,6 +118,7 @@ def enclosing_table(url: str, columns: Sequence[str]) -> LakeTable | None:
         if not lacking:
             return table
         reason = f"the table has no column {lacking[0]}"
+
     logger.warning(
         "%s is read as plain files, including files that its table has deleted or rewritten: %s",
         redact_url(url),

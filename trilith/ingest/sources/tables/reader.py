@@ -74,15 +74,18 @@ class LakeTableReader(Reader):
         chunks = self._reader.read(masked.file, begin)
         try:
             for chunk in chunks:
-                columns, names = list(chunk.columns.columns), list(self._select)
+                columns = list(chunk.columns.columns)
+                names = list(self._select)
                 first, end = np.searchsorted(masked.skipped, [chunk.span.begin, chunk.span.end])
                 skipped = masked.skipped[first:end]
+
                 marks = [np.isin(chunk.offsets, skipped)] if len(masked.skipped) else []
                 if self._flag_columns:
                     marks.append(parse_numbers(columns.pop()).values == 1)
                 if marks:
                     columns.append(arrow_array(np.any(marks, axis=0)))
                     names.append(_SKIPPED)
+
                 rejected = [record for record in chunk.rejected if record.offset not in skipped]
                 yield replace(
                     chunk,
@@ -128,12 +131,12 @@ class LakeRowReader:
 
     def event_time_mask(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
         """Return a mask of the file's rows whose event time is valid and not after `until_us`."""
-        found = [np.empty(0, np.bool_)]
+        masks = [np.empty(0, np.bool_)]
         for batch in self.read(file, [event_time.column]):
             rows = InputRows(batch, np.empty(0, np.int64))
-            found.append(event_time.extract(rows) <= until_us)
-            found[-1][list(rows.rejections)] = False
-        return np.concatenate(found)
+            masks.append(event_time.extract(rows) <= until_us)
+            masks[-1][list(rows.rejections)] = False
+        return np.concatenate(masks)
 
     def read(self, file: TableFile, names: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
         """Yield batches of the named columns, or of all columns if `names` is None."""

@@ -61,28 +61,32 @@ class RewriteTracker:
         if index is None:
             return False
         self._classify_commit(index)
-        if (uniform := self._uniform[index]) is not None:
+        uniform = self._uniform[index]
+        if uniform is not None:
             return uniform
+
         if index not in self._masks:
             ancestry = self._trace_ancestry(index)
             if self._is_in_storage(ancestry):
                 for ancestor in ancestry.commits:
-                    self._masks[ancestor] = self._masks.get(
-                        ancestor
-                    ) or self._trained_mask_by_hashes(ancestor)
+                    if not self._masks.get(ancestor):
+                        self._masks[ancestor] = self._trained_mask_by_hashes(ancestor)
             else:
                 self._masks[index] = self._trained_mask_by_stats(index, ancestry)
         return self._masks[index].get(name, False)
 
     def deleted_row_mask(self, file: TableFile, removed_at: int) -> Bool:
         """Mark the rows of a replaced file that the table no longer holds."""
+        # Follow the file's rows through the later commits, which have lower indexes.
         names = {file.partition}
         is_updated = False
         for index in range(removed_at, -1, -1):
             commit = self.history[index]
-            if removed := names.intersection(file.partition for file in commit.removed):
+            removed = names.intersection(file.partition for file in commit.removed)
+            if removed:
                 names = (names - removed) | {file.partition for file in commit.added}
                 is_updated |= commit.is_update_only
+
         kept = _concat_hashes(
             np.delete(
                 self._rows.hash_rows(self._live_files[name], is_updated),
@@ -117,6 +121,7 @@ class RewriteTracker:
         self._classify_commit(index)
         if self._uniform[index]:
             return None
+
         commits = self._upstream_commits(index, lambda _: True)
         read = set()
         for ancestor in commits:
@@ -124,6 +129,7 @@ class RewriteTracker:
             read |= {name for name in names if self._position(name) is not None}
         if has_lost_files and self.history.is_expired_summary(commits[0]):
             return read
+
         is_exact = self._is_in_storage(self._trace_ancestry(index)) and all(
             self._is_trained(file, ancestor)
             for ancestor in commits
@@ -150,8 +156,12 @@ class RewriteTracker:
         commit = self.history[removed_at]
         if records is not None or not commit.is_compaction:
             return False
+
+        # The file's size is unknown, but a compaction adds as many records as it removes.
         read = sum(self._position(file.partition) or 0 for file in commit.removed)
-        return read == sum(file.records or -read for file in commit.added)
+        # An added file of unknown size counts negatively, so that the totals differ.
+        written = sum(file.records or -read for file in commit.added)
+        return read == written
 
     def _file_origin(self, file: TableFile, removed_at: int) -> bool | int:
         """Return True if a removed file was trained on, else the index of the commit that added it.
@@ -165,18 +175,19 @@ class RewriteTracker:
 
     def _upstream_commits(self, index: int, follow: Callable[[int], bool]) -> list[int]:
         """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
-        found = {index}
+        commits = {index}
         stack = [index]
         while stack:
             current = stack.pop()
             for file in self.history[current].removed:
                 source = self._file_origin(file, current)
-                if not isinstance(source, bool) and source not in found and follow(source):
-                    found.add(source)
+                if not isinstance(source, bool) and source not in commits and follow(source):
+                    commits.add(source)
                     stack.append(source)
-        return sorted(found, reverse=True)
+        return sorted(commits, reverse=True)
 
     def _trained_status(self, file: TableFile, removed_at: int) -> bool | None:
+        """Return True if all rows of a removed file were trained on, False if none were, and None if some were."""
         source = self._file_origin(file, removed_at)
         return source if isinstance(source, bool) else self._uniform[source]
 
@@ -189,21 +200,22 @@ class RewriteTracker:
             states = {self._trained_status(file, ancestor) for file in commit.removed}
             if states <= {False}:
                 self._uniform[ancestor] = False
+            elif states == {True} and commit.is_copy_only:
+                self._uniform[ancestor] = True
             else:
-                self._uniform[ancestor] = True if states == {True} and commit.is_copy_only else None
+                self._uniform[ancestor] = None
 
     def _trace_ancestry(self, index: int) -> _Ancestry:
-        found = _Ancestry(
+        ancestry = _Ancestry(
             self._upstream_commits(index, lambda ancestor: self._uniform[ancestor] is None)
         )
-        for ancestor in found.commits:
+        for ancestor in ancestry.commits:
             for file in self.history[ancestor].removed:
                 state = self._trained_status(file, ancestor)
                 if state is not None:
-                    (found.old if state else found.new).append(
-                        self.history.with_stats(file, ancestor)
-                    )
-        return found
+                    files = ancestry.old if state else ancestry.new
+                    files.append(self.history.with_stats(file, ancestor))
+        return ancestry
 
     def _is_in_storage(self, ancestry: _Ancestry) -> bool:
         commits = [self.history[index] for index in ancestry.commits]
@@ -225,8 +237,10 @@ class RewriteTracker:
             trained = np.broadcast_to(mask, len(hashes))
             old.append(hashes[trained])
             new.append(hashes[~trained])
+
         per_file = [self._rows.hash_rows(file, commit.is_update_only) for file in commit.added]
         added = _concat_hashes(per_file)
+        # Match the untrained rows first, so that a row with a trained duplicate is not lost.
         inherited = ~multiset_match_mask(added, _concat_hashes(new))
         inherited[inherited] = multiset_match_mask(added[inherited], _concat_hashes(old))
         masks = np.split(inherited, np.cumsum([len(hashes) for hashes in per_file])[:-1])
@@ -239,6 +253,7 @@ class RewriteTracker:
         new_rows = _sum_if_known([inserted, *(file.records for file in ancestry.new)])
         # An update can move a row out of the old bounds, where it looks like a new one.
         most_outside = _sum_if_known([new_rows, *(commit.updated for commit in commits)])
+
         only_copies = all(commit.is_copy_only for commit in commits)
         old = combined_bounds(ancestry.old)
         new = combined_bounds(ancestry.new) if only_copies else {}
@@ -253,7 +268,10 @@ class RewriteTracker:
             if pairs:
                 may_be_old[file.partition] = np.concatenate([mask for mask, _ in pairs])
                 may_be_new[file.partition] = np.concatenate([mask for _, mask in pairs])
-        if new_rows == 0 or most_outside == sum(int((~mask).sum()) for mask in may_be_old.values()):
+
+        # The old bounds suffice if the rows outside them account for all new rows.
+        outside = sum(int((~mask).sum()) for mask in may_be_old.values())
+        if new_rows == 0 or outside == most_outside:
             return may_be_old
         return {name: mask & ~may_be_new[name] for name, mask in may_be_old.items()}
 

@@ -33,12 +33,12 @@ def multiset_match_mask(hashes: U64, pool: U64) -> Bool:
     order = np.argsort(hashes, kind="stable")
     ordered = hashes[order]
     pool = np.sort(pool)
-    occurrence = np.arange(len(ordered)) - np.searchsorted(ordered, ordered)
-    found = np.empty(len(hashes), np.bool_)
-    found[order] = occurrence < np.searchsorted(pool, ordered, "right") - np.searchsorted(
-        pool, ordered
-    )
-    return found
+
+    earlier_copies = np.arange(len(ordered)) - np.searchsorted(ordered, ordered)
+    copies_in_pool = np.searchsorted(pool, ordered, "right") - np.searchsorted(pool, ordered)
+    is_matched = np.empty(len(hashes), np.bool_)
+    is_matched[order] = earlier_copies < copies_in_pool
+    return is_matched
 
 
 def has_bounds(kind: pa.DataType) -> bool:
@@ -50,14 +50,15 @@ def has_bounds(kind: pa.DataType) -> bool:
 def combined_bounds(files: Sequence[TableFile]) -> Bounds:
     """Return each column's minimum and maximum over all files, if every file has statistics for the column."""
     per_file = [file.bounds() for file in files]
-    return {
-        name: (
-            min(bounds[name][0] for bounds in per_file),
-            max(bounds[name][1] for bounds in per_file),
-        )
-        for name in (per_file[0] if per_file else ())
-        if all(name in bounds for bounds in per_file)
-    }
+    if not per_file:
+        return {}
+
+    combined = {}
+    for name in per_file[0]:
+        if all(name in bounds for bounds in per_file):
+            lows, highs = zip(*(bounds[name] for bounds in per_file), strict=True)
+            combined[name] = min(lows), max(highs)
+    return combined
 
 
 def in_bounds(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
@@ -96,22 +97,26 @@ def _to_canonical_type(array: Any) -> Any:
 
 
 def _hash_array(array: Any) -> U64:
+    """Return a hash of each value, which is 0 for a null."""
     hashes = np.zeros(len(array), np.uint64)
     if array.null_count == len(array):
         return hashes
+
     valid = array.is_valid().to_numpy(zero_copy_only=False)
     array = _to_canonical_type(array)
     kind = array.type
     if pt.is_struct(kind):
+        # A sum does not depend on the order of the members, or on those that are null.
         for i, name in enumerate(kind.names):
-            own = _hash_array(array.field(i))
+            member_hashes = _hash_array(array.field(i))
             salt = xxh3_64_intdigest(name.encode()) >> 1
-            hashes += salted_hash(own, salt) * (own != 0)
+            hashes += salted_hash(member_hashes, salt) * (member_hashes != 0)
     elif pt.is_nested(kind):
+        # A list's hash is the sum of its items' hashes, each salted with its position.
         lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
         ends = np.cumsum(lengths)
-        places = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
-        sums = np.cumsum(salted_hash(_hash_array(array.flatten()), places.astype(np.uint64)))
+        positions = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
+        sums = np.cumsum(salted_hash(_hash_array(array.flatten()), positions.astype(np.uint64)))
         sums = np.concatenate([np.zeros(1, np.uint64), sums])
         hashes = sums[ends] - sums[ends - lengths]
     elif pt.is_floating(kind):
@@ -125,4 +130,5 @@ def _hash_array(array: Any) -> U64:
         encoded = array.cast(pa.large_binary()).dictionary_encode()
         distinct = np.fromiter(map(xxh3_64_intdigest, encoded.dictionary.to_pylist()), np.uint64)
         hashes = distinct[encoded.indices.fill_null(0).to_numpy()]
+
     return np.where(valid, salted_hash(hashes, 0), np.uint64(0))

@@ -80,7 +80,8 @@ class TableSource(Source):
         names = self._names
         files = self._live_files
         unread = [name for name in files if name not in names]
-        if order := self._shuffler.choose_order(unread, names.values(), self._read_in_order):
+        order = self._shuffler.choose_order(unread, names.values(), self._read_in_order)
+        if order is not None:
             parts = (FilePart(name, 0, self._rows.count_records(files[name])) for name in unread)
             names = names | {
                 part.file: self._shuffler.name_part(part, order).name for part in parts
@@ -101,6 +102,7 @@ class TableSource(Source):
             gone = {name for name in learned if self._live_file_name(name) not in self._live_files}
             if event_ts_us is None and gone == self._removed_partitions:
                 return
+
             self._set_table(self._table, learned)
             if event_ts_us is not None:
                 self._names = {self._live_file_name(name): name for name in learned}
@@ -133,6 +135,7 @@ class TableSource(Source):
                 return
             mask = False if is_read else self._skip_mask(partition, file, removed_at)
             skipped: I64 = self._table.deleted.get(file.partition, np.empty(0, np.int64))
+
         if mask is True:
             yield from chunks_for_lost_range(
                 partition, begin, self._rows.count_records(file), self._select
@@ -140,6 +143,7 @@ class TableSource(Source):
             return
         if mask is not False:
             skipped = np.union1d(skipped, np.flatnonzero(mask))
+
         masked = MaskedFile(
             file.partition, file.path, file.filesystem, replace(file, skim=skim), skipped
         )
@@ -151,26 +155,27 @@ class TableSource(Source):
             close_stream(chunks)
 
     def _set_table(self, table: LakeTable, learned: Mapping[str, int]) -> None:
-        self._table, self._trained_offsets = table, dict(learned)
+        self._table = table
+        self._trained_offsets = dict(learned)
         self._live_files = {file.partition: file for file in table.files}
         self._removed_partitions = {
             name for name in learned if self._live_file_name(name) not in self._live_files
         }
+
         # Maps a file's name in the table to the partition name under which its training progress was saved.
         self._trained_names = {
             file_name: name for name in self._removed_partitions for file_name in _file_names(name)
         }
         self._trained_names |= {self._live_file_name(name): name for name in learned}
+
         self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
         self._rows = LakeRowReader(table, self._select)
         self._rewrites = RewriteTracker(table, self._rows, self._trained_offset)
 
     def _trained_offset(self, name: str) -> int | None:
-        return (
-            self._trained_offsets[self._trained_names[name]]
-            if name in self._trained_names
-            else None
-        )
+        if name not in self._trained_names:
+            return None
+        return self._trained_offsets[self._trained_names[name]]
 
     def _live_file_name(self, partition: str) -> str:
         names = _file_names(partition)
@@ -178,25 +183,36 @@ class TableSource(Source):
 
     def _resolve_file(self, partition: str, begin: int) -> tuple[TableFile, int | None]:
         """Return a partition's file, and the index of the commit that removed the file from the table, or None."""
-        for is_current in (False, True):
-            if (file := self._live_files.get(self._live_file_name(partition))) is not None:
-                return file, None
-            for name in _file_names(partition):
-                if (removal := self._rewrites.history.find_removal(name)) is not None:
-                    return removal[1], removal[0]
-            if not is_current:
-                try:
-                    self._set_table(self._reopen() or self._table, self._trained_offsets)
-                except SourceSpecError as error:
-                    raise SourceError(partition, begin, str(error)) from error
-        raise SourceError(
-            partition, begin, "the table no longer has this file; its unread records are lost"
-        )
+        located = self._find_file(partition)
+        if located is None:  # the file may be newer than this version of the table
+            try:
+                self._set_table(self._reopen() or self._table, self._trained_offsets)
+            except SourceSpecError as error:
+                raise SourceError(partition, begin, str(error)) from error
+            located = self._find_file(partition)
+
+        if located is None:
+            raise SourceError(
+                partition, begin, "the table no longer has this file; its unread records are lost"
+            )
+        return located
+
+    def _find_file(self, partition: str) -> tuple[TableFile, int | None] | None:
+        file = self._live_files.get(self._live_file_name(partition))
+        if file is not None:
+            return file, None
+        for name in _file_names(partition):
+            removal = self._rewrites.history.find_removal(name)
+            if removal is not None:
+                removed_at, file = removal
+                return file, removed_at
+        return None
 
     def _skip_mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
         """Mark the rows to skip: those already trained on and, in a replaced file, those deleted from the table."""
         mask: Mask = False
-        if (after := _AFTER.search(partition)) and self._event_time is not None:
+        after = _AFTER.search(partition)
+        if after and self._event_time is not None:
             mask = self._rows.event_time_mask(file, self._event_time, int(after[1]))
         elif self._removed_partitions:
             mask = self._rewrites.already_trained_mask(
@@ -207,20 +223,20 @@ class TableSource(Source):
         return self._rewrites.deleted_row_mask(file, removed_at) | mask
 
     def _find_unfinished_files(self) -> list[str]:
-        found = set()
+        unfinished = set()
         for file, index in self._rewrites.unfinished_files():
             successors = (
                 self._trained_names.get(file.partition)
                 for file in self._rewrites.history[index].added
             )
             if self._rewrites.exists(file):
-                found.add(self._trained_names[file.partition])
+                unfinished.add(self._trained_names[file.partition])
             elif any(name and not _AFTER.search(name) for name in successors):
                 self._notes.append(
                     f"{file} was deleted from storage after {self._trained_offset(file.partition)} of its {file.records} "
                     "records were trained on. The model may lack the others"
                 )
-        return sorted(found)
+        return sorted(unfinished)
 
     def _handle_lost_lineage(self, newest_us: int) -> None:
         """Avoid training twice on the rows of rewritten files whose originals are no longer in storage to compare with.
@@ -234,35 +250,40 @@ class TableSource(Source):
             for name in self._removed_partitions
             if not any(map(history.find_removal, _file_names(name)))
         }
+
         files = []
         sources = set[str]()
         by_commit: dict[int | None, set[str] | None] = {}
         for name, file in self._live_files.items():
             if name in self._trained_names:
                 continue
-            if (index := history.find_adding_commit(name)) not in by_commit:
+            index = history.find_adding_commit(name)
+            if index not in by_commit:
                 by_commit[index] = self._rewrites.untraceable_files(name, has_lost_files=bool(lost))
-            if (read := by_commit[index]) is not None:
+            read = by_commit[index]
+            if read is not None:
                 files.append(file)
                 sources |= {self._trained_names[partition] for partition in read}
         if not files:
             return
+
         if self._event_time is not None:
-            old = sum(
+            old_rows = sum(
                 int(self._rows.event_time_mask(file, self._event_time, newest_us).sum())
                 for file in files
             )
-            if not old:
+            if not old_rows:
                 return
-            if old == sum(self._trained_offsets[name] for name in sources or lost):
+            if old_rows == sum(self._trained_offsets[name] for name in sources or lost):
                 self._names |= {
                     file.partition: f"{file.partition}~after-{newest_us}" for file in files
                 }
                 self._notes.append(
-                    f"Skipping {old} rows in {len(files)} rewritten files of the table. The files that they replaced are no "
+                    f"Skipping {old_rows} rows in {len(files)} rewritten files of the table. The files that they replaced are no "
                     "longer in storage, but event times and row counts show that these rows were already trained on"
                 )
                 return
+
         self._notes.append(
             f"{len(files)} files of the table may hold rows that were already trained on, and the files that they replaced "
             "are no longer in storage. Rows that the table's statistics do not identify as old are trained on again. "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -46,6 +46,7 @@ class ObjectLines:
             if not block:
                 yield block
                 continue
+
             head += block
             has_lines = _is_json_lines(head)
             if has_lines is None and len(head) <= self._most_bytes:
@@ -53,53 +54,56 @@ class ObjectLines:
             if has_lines is False:
                 yield from self._rewrite_as_lines(head, blocks)
                 return
+
             self.are_own = True
             yield head
             yield from blocks
             return
+
         if head.strip(_BETWEEN):
             yield head
 
     def _rewrite_as_lines(self, head: bytes, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        found = _FIRST_MEMBER.search(head)
-        if found is not None:
-            self._first_member = re.compile(rb"\{\s*" + re.escape(found[1]))
+        match = _FIRST_MEMBER.search(head)
+        if match is not None:
+            self._first_member = re.compile(rb"\{\s*" + re.escape(match[1]))
+
         data = b""
-        is_lost = False
-        while True:
+        is_lost = False  # whether the rest of an overlong object is being skipped
+        for block in chain([head], blocks):
+            if not block:
+                yield block
+                continue
             # A carriage return, like a newline, is invalid in a string and whitespace elsewhere.
-            data += head.replace(b"\n", b"\r")
-            if is_lost and (again := self._first_member.search(data)):
-                yield b"\n"
-                data = data[again.start() :]
-                is_lost = False
+            data += block.replace(b"\n", b"\r")
+
             if is_lost:
-                data = data[-_MOST_NAME_BYTES:]
-            else:
-                lines, data = _split_complete_objects(data)
-                if len(data) > self._most_bytes:
-                    more, data = self._split_damaged_text(data)
-                    lines += more
-                    is_lost = len(data) > self._most_bytes
-                    if is_lost:
-                        lines = lines + data
-                        data = b""
-                if lines:
-                    yield lines
-            for head in blocks:
-                if head:
-                    break
-                yield head
-            else:
-                break
+                next_object = self._first_member.search(data)
+                if next_object is None:
+                    data = data[-_MOST_NAME_BYTES:]
+                    continue
+                yield b"\n"
+                data = data[next_object.start() :]
+
+            lines, data = _split_complete_objects(data)
+            if len(data) > self._most_bytes:
+                more, data = self._split_damaged_text(data)
+                lines += more
+            is_lost = len(data) > self._most_bytes
+            if is_lost:
+                lines += data
+                data = b""
+            if lines:
+                yield lines
+
         if data and not is_lost:
             lines, data = self._split_damaged_text(data)
             yield lines + data
 
     def _split_damaged_text(self, data: bytes) -> tuple[bytes, bytes]:
-        begins = [found.start() for found in self._first_member.finditer(data, 1)]
+        begins = [match.start() for match in self._first_member.finditer(data, 1)]
         cuts = [0, *begins]
-        return b"".join(data[a:b] + b"\n" for a, b in pairwise(cuts)), data[cuts[-1] :]
+        return b"".join(data[begin:end] + b"\n" for begin, end in pairwise(cuts)), data[cuts[-1] :]
 
 
 def iter_json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterator[bytes]:
@@ -115,22 +119,25 @@ def iter_json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> It
 def _is_json_lines(head: bytes) -> bool | None:
     """Return whether a file that starts with `head` is in JSON lines format, or None if `head` is too short."""
     text = head.lstrip()
-    line, end, others = text.partition(b"\n")
+    line, newline, others = text.partition(b"\n")
     if _is_object(others.partition(b"\n")[0]) and line.strip() != b"[":
         return True  # even if the first line is corrupt
+
     if text.startswith(b"["):
         inner = text.lstrip(_BETWEEN)
         return not inner.startswith(b"{") if inner else None
     if not text.startswith(b"{"):
         return True if text else None
-    if end and _object_end(line)[0] == len(line.rstrip()):
+    if newline and _object_end(line)[0] == len(line.rstrip()):
         return True
-    at, is_cut = _object_end(text)
-    if at is None:
+
+    # The first object spans several lines, or is followed by another on its line, or is incomplete or corrupt.
+    object_end, is_cut = _object_end(text)
+    if object_end is None:
         return None if is_cut else True
-    if b"\n" in text[:at]:
+    if b"\n" in text[:object_end]:
         return False
-    rest = text[at:].lstrip(b" \t\r")
+    rest = text[object_end:].lstrip(b" \t\r")
     return not rest.startswith((b"{", b",")) if rest else None
 
 
@@ -154,16 +161,16 @@ def _object_end(text: bytes) -> tuple[int | None, bool]:
 
 def _split_complete_objects(data: bytes) -> tuple[bytes, bytes]:
     """Return the complete objects and any stray text between them as lines, and the remaining data."""
-    found = []
-    at = 0
+    lines = []
+    position = 0
     for begin, end in zip(*_top_level_spans(data), strict=False):
-        if between := data[at:begin].strip(_BETWEEN):
-            found.append(between)
-        at = end + 1
-        found.append(data[begin:at])
-    if found:
-        found.append(b"")
-    return b"\n".join(found), data[at:].lstrip(_BETWEEN)
+        if between := data[position:begin].strip(_BETWEEN):
+            lines.append(between)
+        position = end + 1
+        lines.append(data[begin:position])
+    if lines:
+        lines.append(b"")
+    return b"\n".join(lines), data[position:].lstrip(_BETWEEN)
 
 
 def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
@@ -173,7 +180,8 @@ def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
     if b'\\"' in data:
         quotes = quotes[~_escaped_quote_mask(raw, quotes)]
     braces = np.flatnonzero((raw == _OPENS) | (raw == _CLOSES))
-    braces = braces[np.searchsorted(quotes, braces) % 2 == 0]
+    braces = braces[np.searchsorted(quotes, braces) % 2 == 0]  # outside strings
+
     opens = raw[braces] == _OPENS
     depth = np.cumsum(np.where(opens, 1, -1))
     # Ignore unmatched closing braces.
@@ -184,6 +192,7 @@ def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
 
 
 def _escaped_quote_mask(raw: U8, quotes: I64) -> Bool:
+    """Return a mask of the quotes that follow an odd number of backslashes."""
     others = np.where(raw == _BACKSLASH, -1, np.arange(len(raw)))
     last = np.maximum.accumulate(others)[quotes - 1]
     are_odd: Bool = (quotes - 1 - last) % 2 == 1

@@ -27,7 +27,9 @@ def without_quoted_values(data: bytes, quote: bytes, delimiter: bytes) -> bytes:
     """Return records with each quoted value replaced by an underscore."""
     mark = re.escape(quote)
     sign = re.escape(delimiter)
-    return re.sub(rb"(?<![^\n%b])(?:%b[^%b]*+%b)++" % (sign, mark, mark, mark), b"_", data)
+    at_field_start = rb"(?<![^\n%b])" % sign
+    quoted = rb"%b[^%b]*+%b" % (mark, mark, mark)  # a doubled quote joins two of these
+    return re.sub(rb"%b(?:%b)++" % (at_field_start, quoted), b"_", data)
 
 
 class FieldRewriter:
@@ -48,20 +50,20 @@ class FieldRewriter:
         self._width = len(names)
         self._required = required_fields(names)
         self._is_spaced = is_spaced
+
         # Backslashes pair up only before a character that they could escape.
         self._in_quotes = re.compile(rb"(\\+)(%b|$)|%b(%b)" % (mark, mark, mark))
         self._in_plain = re.compile(rb"(\\+)(%b|%b)" % (mark, sign))
-        self._doubled, self._escaped = (
-            re.compile(
-                rb"%b%b((?:%b|%b%b)*+)%b%b|(?!%b%b)(%b*+)"
-                % (blank, mark, inner, mark, mark, mark, blank, blank, mark, outer),
-                re.DOTALL,
-            )
-            for inner, outer in (
-                (rb"[^%b]" % mark, rb"[^%b]" % sign),
-                (rb"[^%b\\]|\\." % mark, rb"(?:[^%b\\]|\\.|\\$)" % sign),
-            )
-        )
+
+        def field_pattern(inside: bytes, outside: bytes) -> re.Pattern[bytes]:
+            """Compile a field from the patterns of one character inside and outside quotes."""
+            opening = blank + mark
+            quoted = rb"%b((?:%b|%b)*+)%b" % (opening, inside, mark * 2, mark + blank)
+            plain = rb"(?!%b)(%b*+)" % (opening, outside)
+            return re.compile(quoted + b"|" + plain, re.DOTALL)
+
+        self._doubled = field_pattern(rb"[^%b]" % mark, rb"[^%b]" % sign)
+        self._escaped = field_pattern(rb"[^%b\\]|\\." % mark, rb"(?:[^%b\\]|\\.|\\$)" % sign)
 
     def may_need_rewrite(self, text: bytes) -> bool:
         """Return whether any record in a text may need rewriting."""
@@ -73,10 +75,12 @@ class FieldRewriter:
         """Return a record, with its line end, in which doubled quotes are the only escapes."""
         if not self.may_need_rewrite(record):
             return record
+
         line = record.rstrip(b"\r\n")
         fields = self._split_fields(line, self._doubled, are_escaped=False)
         if fields is not None and not self._is_spaced:
             return line + self._delimiter * (self._width - len(fields)) + record[len(line) :]
+
         fields = fields or self._split_fields(line, self._escaped, are_escaped=True)
         if fields is None:
             return record
@@ -87,10 +91,11 @@ class FieldRewriter:
     def _split_fields(
         self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
     ) -> list[bytes] | None:
+        """Return a line's unescaped fields, or None if it is malformed or has the wrong number of them."""
         fields: list[bytes] = []
-        at = 0
-        while found := pattern.match(line, at):
-            body, plain = found.groups()
+        position = 0
+        while match := pattern.match(line, position):
+            body, plain = match.groups()
             if not are_escaped:
                 field = body.replace(self._quote * 2, self._quote) if plain is None else plain
             elif plain is None:
@@ -98,16 +103,17 @@ class FieldRewriter:
             else:
                 field = self._in_plain.sub(_unescape_match, plain)
             fields.append(field)
-            at = found.end() + 1
-            if at > len(line):
+
+            position = match.end() + 1
+            if position > len(line):
                 return fields if self._required <= len(fields) <= self._width else None
-            if line[at - 1 : at] != self._delimiter:
+            if line[position - 1 : position] != self._delimiter:
                 return None
         return None
 
 
-def _unescape_match(found: re.Match[bytes]) -> bytes:
-    backslashes, sign, *doubled = found.groups()
+def _unescape_match(match: re.Match[bytes]) -> bytes:
+    backslashes, sign, *doubled = match.groups()
     if backslashes is None:
         return bytes(doubled[0])
     return bytes(backslashes[: len(backslashes) // 2] + sign)
@@ -122,9 +128,11 @@ def find_record_ends(
     value only at its start and must close as in RFC 4180, so an inch mark or unclosed quote affects only its
     line.
     """
+    # A record of several lines runs from one line with an odd number of quotes to the next such line.
     quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
     before = np.searchsorted(quotes, ends)
     odd = np.flatnonzero(np.diff(before, prepend=0) % 2).tolist()
+
     is_end = np.ones(len(ends), np.bool_)
     record, opened = _compile_patterns(quote, delimiter)
     lines = iter(enumerate(odd, start=1))
@@ -132,7 +140,7 @@ def find_record_ends(
         begin = int(ends[first - 1]) + 1 if first else 0
         if not opened.fullmatch(data, begin, int(ends[first])):
             continue
-        if following == len(odd):
+        if following == len(odd):  # no line closes the value
             if is_whole:
                 break
             return ends[:first][is_end[:first]]
@@ -145,6 +153,7 @@ def find_record_ends(
 
 @lru_cache(maxsize=8)
 def _compile_patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
+    """Return the patterns of a complete record, and of one that ends inside a quoted value."""
     mark = re.escape(quote.encode())
     sign = re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)

@@ -104,7 +104,9 @@ def printable_text(record: bytes) -> str:
 def split_records(data: bytes, framing: Framing) -> list[bytes]:
     """Split RecordText.data into records, each with its line end."""
     starts, ends, _ = _record_boundaries(data, framing, is_whole=True)
-    return [data[s : e + 1] for s, e in zip(starts.tolist(), ends.tolist(), strict=True)]
+    return [
+        data[start : end + 1] for start, end in zip(starts.tolist(), ends.tolist(), strict=True)
+    ]
 
 
 class RecordScanner:
@@ -148,17 +150,19 @@ class RecordScanner:
         read() returns them again unless drop() removes them. Raises SourceError if the first is unreadable.
         """
         try:
-            for cut in self._cuts:
-                if cut.is_quiet:
+            for spans in self._cuts:
+                if spans.is_quiet:
                     break
-                if cut.rejected is not None:
+                if spans.rejected is not None:
                     raise SourceError(
-                        self._file.partition, 0, f"the header of {self._file} is {cut.rejected}"
+                        self._file.partition, 0, f"the header of {self._file} is {spans.rejected}"
                     )
-                if len(cut.starts):
-                    self._first = cut
-                    places = zip(cut.starts[:most].tolist(), cut.ends[:most].tolist(), strict=True)
-                    return [cut.data[start:end].rstrip(b"\r") for start, end in places]
+                if len(spans.starts):
+                    self._first = spans
+                    places = zip(
+                        spans.starts[:most].tolist(), spans.ends[:most].tolist(), strict=True
+                    )
+                    return [spans.data[start:end].rstrip(b"\r") for start, end in places]
         except BrokenStreamError as error:
             raise read_error(self._file, 0, error) from error
         return []
@@ -166,8 +170,8 @@ class RecordScanner:
     def drop(self, count: int) -> None:
         """Discard the first `count` records that peek() returned."""
         if self._first is not None:
-            cut = self._first
-            self._first = _RecordSpans(cut.data, cut.starts[count:], cut.ends[count:])
+            spans = self._first
+            self._first = _RecordSpans(spans.data, spans.starts[count:], spans.ends[count:])
 
     def read(self, begin: int, chunk_rows: int) -> Iterator[RecordText]:
         """Yield the records from number `begin`, `chunk_rows` at a time, or fewer if they are very long.
@@ -179,30 +183,33 @@ class RecordScanner:
         ordinal = self._seek_to_bookmark(begin)
         broken: BrokenStreamError | None = None
         first = [self._first] if self._first is not None else []
+
         try:
-            for cut in chain(first, self._cuts):
-                if cut.is_quiet:
+            for spans in chain(first, self._cuts):
+                if spans.is_quiet:
                     if pending.count:
                         yield pending.take()
-                    if cut.ends_at is not None and self._file.bookmarks is not None:
-                        self._file.bookmarks.add(ordinal, cut.ends_at)
+                    if spans.ends_at is not None and self._file.bookmarks is not None:
+                        self._file.bookmarks.add(ordinal, spans.ends_at)
                     yield pending.take()
                     continue
-                n = len(cut.starts)
-                at = max(begin - ordinal, 0)
-                if at < n and not cut.ended and pending.count:
+
+                count = len(spans.starts)
+                index = max(begin - ordinal, 0)
+                if index < count and not spans.ended and pending.count:
                     yield pending.take()
-                while at < n:
-                    until = min(at + chunk_rows - pending.count, n)
-                    pending.add(cut, at, until)
-                    at = until
+                while index < count:
+                    until = min(index + chunk_rows - pending.count, count)
+                    pending.add(spans, index, until)
+                    index = until
                     if pending.count == chunk_rows or pending.n_bytes >= _MAX_CHUNK_BYTES:
-                        yield pending.take(ended=cut.ended)
-                ordinal += n
-                if pending.count and not cut.ended:
+                        yield pending.take(ended=spans.ended)
+                ordinal += count
+                if pending.count and not spans.ended:
                     yield pending.take(ended=False)
         except BrokenStreamError as error:
             broken = error
+
         if pending.count:
             yield pending.take()
         if broken is not None:
@@ -232,12 +239,16 @@ class RecordScanner:
         rest = b""
         head: bytes | None = None  # the start of an overlong line, kept until its end is found
         blocks = self._content.blocks()
-        for block in blocks if self._lines is None else self._lines.to_json_lines(blocks):
+        if self._lines is not None:
+            blocks = self._lines.to_json_lines(blocks)
+
+        for block in blocks:
             if not block:
                 place = None if head is not None else self._byte_position()
                 ends_at = None if place is None else place - len(rest)
                 yield _RecordSpans(b"", _NONE, _NONE, is_quiet=True, ends_at=ends_at)
                 continue
+
             if head is not None:
                 end = block.find(b"\n")
                 if end < 0:
@@ -245,10 +256,13 @@ class RecordScanner:
                 yield _rejected_span(head, framing.too_long_reason)
                 head = None
                 block = block[end + 1 :]
+
             rest = yield from _split_block(rest + block, framing, framing.max_record_bytes)
             if len(rest) > framing.max_record_bytes:
                 head = rest
                 rest = b""
+
+        # The file has ended, possibly within a record.
         if head is None and not rest:
             return
         self._unfinished = self._content.is_being_written()
@@ -280,21 +294,24 @@ class _PendingRecords:
         self._offsets: list[I64] = []
         self._rejected: list[RejectedRecord] = []
 
-    def add(self, cut: _RecordSpans, at: int, until: int) -> None:
+    def add(self, spans: _RecordSpans, first: int, until: int) -> None:
         offset = self._begin + self.count
-        self.count += until - at
-        if cut.rejected is not None:
-            text = printable_text(cut.data)
-            self._rejected.append(RejectedRecord(self._partition, offset, cut.rejected, text))
+        self.count += until - first
+        if spans.rejected is not None:
+            text = printable_text(spans.data)
+            self._rejected.append(RejectedRecord(self._partition, offset, spans.rejected, text))
             return
-        starts = cut.starts[at:until]
-        ends = cut.ends[at:until]
+
+        starts = spans.starts[first:until]
+        ends = spans.ends[first:until]
         if np.array_equal(starts[1:], ends[:-1] + 1):
-            piece: bytes | memoryview = memoryview(cut.data)[starts[0] : ends[-1] + 1]
+            piece: bytes | memoryview = memoryview(spans.data)[starts[0] : ends[-1] + 1]
         else:  # blank lines in between
-            piece = b"".join(cut.data[s : e + 1] for s, e in zip(starts, ends, strict=True))
+            piece = b"".join(
+                spans.data[start : end + 1] for start, end in zip(starts, ends, strict=True)
+            )
         self._pieces.append(piece)
-        self._offsets.append(np.arange(offset, offset + until - at))
+        self._offsets.append(np.arange(offset, offset + until - first))
         self.n_bytes += len(piece)
 
     def take(self, *, ended: bool = True) -> RecordText:
@@ -326,7 +343,8 @@ def _find_newlines(text: U8) -> I64:
         from trilith.ingest.kernels.fields import LANES, find_field_ends
 
         ends = np.empty(len(text) // 16 + LANES, np.int32)  # NumPy handles shorter lines
-        if (count := find_field_ends(text, _NEWLINE, 0, ends)) >= 0:
+        count = find_field_ends(text, _NEWLINE, 0, ends)
+        if count >= 0:
             return ends[:count].astype(np.int64)
     return np.flatnonzero(text == _NEWLINE)
 
@@ -341,6 +359,7 @@ def _record_boundaries(
         ends = find_record_ends(data, ends, framing.quote, framing.delimiter, is_whole=is_whole)
     if not len(ends):
         return ends, ends, 0
+
     rest_at = int(ends[-1]) + 1
     starts = np.concatenate([np.zeros(1, np.int64), ends[:-1] + 1])
     lengths = ends - starts
@@ -354,8 +373,7 @@ def _separate_oversized(
     data: bytes, starts: I64, ends: I64, framing: Framing
 ) -> Iterator[_RecordSpans]:
     done = 0
-    long = ends - starts > framing.max_record_bytes
-    for i in np.flatnonzero(long) if long.any() else ():
+    for i in (ends - starts > framing.max_record_bytes).nonzero()[0]:
         if i > done:
             yield _RecordSpans(data, starts[done:i], ends[done:i])
         yield _rejected_span(data[starts[i] : ends[i]], framing.too_long_reason)
