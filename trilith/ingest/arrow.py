@@ -40,8 +40,8 @@ def split_batch(records: pa.RecordBatch, target_bytes: int) -> Iterator[pa.Recor
     """
     rows = records.num_rows
     step = max(1, min(rows, rows * target_bytes // (records.nbytes + 1)))
-    for at in range(0, rows, step):
-        part = records.slice(at, step)
+    for begin in range(0, rows, step):
+        part = records.slice(begin, step)
         if 1 < step < rows and _own_bytes(part) > 2 * target_bytes:
             yield from split_batch(part, target_bytes)  # its records are larger than the average
         else:
@@ -76,18 +76,21 @@ def filter_rows(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
 
 def without_view_types(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns."""
-    for at, kind in enumerate(batch.schema.types):
+    for index, kind in enumerate(batch.schema.types):
         if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
-            batch = batch.set_column(at, batch.schema.names[at], to_simplest_type(batch.column(at)))
+            batch = batch.set_column(
+                index, batch.schema.names[index], to_simplest_type(batch.column(index))
+            )
     return batch
 
 
 def decode_columns(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Decode views and runs, from which Arrow cannot take rows, and dictionaries, which any row keeps whole."""
-    for at, kind in enumerate(batch.schema.types):
-        if (plain := _plain_type(kind)) != kind:
-            column: Any = to_simplest_type(batch.column(at))
-            batch = batch.set_column(at, batch.schema.names[at], column.cast(plain))
+    for index, kind in enumerate(batch.schema.types):
+        plain = _plain_type(kind)
+        if plain != kind:
+            column: Any = to_simplest_type(batch.column(index))
+            batch = batch.set_column(index, batch.schema.names[index], column.cast(plain))
     return batch
 
 
@@ -117,20 +120,23 @@ def concat_batches(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     if len(batches) == 1:
         return batches[0]
     if any(batch.schema != batches[0].schema for batch in batches):
-        # Index the columns once, because a schema lookup by name slows down as columns are added.
-        found = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
-        names = list(dict.fromkeys(name for columns in found for name in columns))
-        columns = [
-            unify_types(
-                [
-                    own[name] if name in own else pa.nulls(batch.num_rows)
-                    for own, batch in zip(found, batches, strict=True)
-                ]
-            )
-            for name in names
-        ]
-        batches = [
-            pa.RecordBatch.from_arrays(list(arrays), names=names)
-            for arrays in zip(*columns, strict=True)
-        ]
+        batches = _with_common_schema(batches)
     return table_to_batch(pa.Table.from_batches(list(batches)))
+
+
+def _with_common_schema(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    # Index the columns once, because a schema lookup by name slows down as columns are added.
+    indexed = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
+    names = list(dict.fromkeys(name for columns in indexed for name in columns))
+
+    unified = []  # for each name, one array per batch
+    for name in names:
+        pieces = [
+            columns[name] if name in columns else pa.nulls(batch.num_rows)
+            for columns, batch in zip(indexed, batches, strict=True)
+        ]
+        unified.append(unify_types(pieces))
+    return [
+        pa.RecordBatch.from_arrays(list(arrays), names=names)
+        for arrays in zip(*unified, strict=True)
+    ]

@@ -32,7 +32,8 @@ _PRIMITIVES = frozenset(["null", "boolean", "int", "long", "float", "double", "b
 _NEVER = {"type": "fixed", "name": "never", "size": (1 << 31) - 1}
 # Records of nulls and nested records could otherwise expand without limit from a few bytes.
 _MOST_VALUES_A_BYTE = 256
-_UUID_BYTES, _DURATION_BYTES = 16, 12
+_UUID_BYTES = 16
+_DURATION_BYTES = 12
 _TIMES: Mapping[tuple[str, str], Convert] = {
     ("int", "date"): decoding.format_epoch_days,
     ("int", "time-millis"): lambda ms: decoding.format_time_of_day(ms * 1_000),
@@ -62,8 +63,8 @@ class AvroDecoder:
         self._convert = root.convert
         self._shape = root.shape
 
-    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
-        del room  # every value takes at least a fraction of a byte
+    def decode(self, message: bytes, at: int, budget: ValueBudget) -> dict[str, Any]:
+        del budget  # every value takes at least a fraction of a byte
         stream = BytesIO(message)
         stream.seek(at)
         try:
@@ -72,6 +73,7 @@ class AvroDecoder:
             raise UndecodableError(_INVALID_RECORD) from error
         if stream.tell() != len(message):
             raise UndecodableError(_INVALID_RECORD)
+
         if self._convert is not None:
             record = self._convert(record)
         if not isinstance(record, dict):
@@ -119,6 +121,7 @@ class _TypeRewriter:
             if schema not in _PRIMITIVES:
                 return self.to_safe_type(*self._look_up_type(schema, namespace), depth)
             schema = {"type": schema}
+
         kind = schema["type"]
         if kind in ("record", "error"):
             name = _full_name(schema, namespace)
@@ -168,6 +171,7 @@ class _TypeRewriter:
         return {**schema, **inner}
 
     def _register_types(self, schema: Any, namespace: str) -> None:
+        """Record the definition and the enclosing namespace of each named type in a schema."""
         if isinstance(schema, list):
             for branch in schema:
                 self._register_types(branch, namespace)
@@ -182,10 +186,10 @@ class _TypeRewriter:
             )
 
     def _look_up_type(self, name: str, namespace: str) -> tuple[Any, str]:
-        found = self._named_types.get(f"{namespace}.{name}") or self._named_types.get(name)
-        if found is None:
+        definition = self._named_types.get(f"{namespace}.{name}") or self._named_types.get(name)
+        if definition is None:
             raise BadSchemaError(f"type {name} is not defined in the schema or its references")
-        return found
+        return definition
 
     def _unique_name(self, **schema: Any) -> dict[str, Any]:
         self._count += 1
@@ -205,6 +209,7 @@ class _TypeRewriter:
                 f"Avro record {schema['name']} would expand {least_bytes} bytes to {values:,} values, "
                 "which exceeds the limit"
             )
+
         wanted = fields if depth or self._members is None else self._members
         steps = [
             (name, field.convert)
@@ -217,9 +222,9 @@ class _TypeRewriter:
                 record[name] = step(record[name])
             return record
 
-        own = [{"name": name, "type": field.schema} for name, field in fields.items()]
+        field_schemas = [{"name": name, "type": field.schema} for name, field in fields.items()]
         return _AvroType(
-            self._unique_name(type="record", fields=own),
+            self._unique_name(type="record", fields=field_schemas),
             convert if steps else None,
             SchemaShape({name: field.shape for name, field in fields.items()}),
             least_bytes,
@@ -235,6 +240,7 @@ class _TypeRewriter:
         if len(present) == 1:
             only: Any = present[0].convert
             return _AvroType(schemas, lambda value: None if value is None else only(value), shape)
+
         # A value does not reveal its union branch. A wrapper record does, and takes no bytes.
         steps = {f"b{i}": branch.convert for i, branch in enumerate(branches)}
         boxes = [
@@ -267,7 +273,7 @@ def _rewrite_map(value: _AvroType) -> _AvroType:
         return _AvroType(schema, convert=None, shape=SchemaShape(is_open=True))
     return _AvroType(
         schema,
-        lambda found: {key: step(value) for key, value in found.items()},
+        lambda entries: {key: step(value) for key, value in entries.items()},
         SchemaShape(is_open=True),
     )
 
@@ -280,6 +286,7 @@ def _primitive_converter(schema: Mapping[str, Any]) -> Convert | None:
         return decoding.shorten_float32
     if kind not in ("bytes", "fixed"):
         return _TIMES.get((kind, logical))
+
     scale = schema.get("scale", 0)
     if logical == "decimal" and isinstance(scale, int):
         return partial(decoding.decode_decimal, scale=scale)
@@ -297,5 +304,5 @@ def _decode_duration(value: bytes) -> dict[str, int]:
 
 def _full_name(schema: Mapping[str, Any], namespace: str) -> str:
     name: str = schema["name"]
-    own = schema.get("namespace", namespace)
-    return f"{own}.{name}" if own and "." not in name else name
+    own_namespace = schema.get("namespace", namespace)
+    return f"{own_namespace}.{name}" if own_namespace and "." not in name else name

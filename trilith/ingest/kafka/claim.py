@@ -27,7 +27,8 @@ logger = logging.getLogger(__name__)
 
 _CALL_TIMEOUT_S = 30.0
 # A claim that has not been renewed for _EXPIRY_S can be taken over.
-_RENEW_S, _EXPIRY_S = 1.0, 15.0
+_RENEW_S = 1.0
+_EXPIRY_S = 15.0
 # Kafka has no compare-and-swap. Of two simultaneous claims, the later has arrived after this time.
 _SETTLE_S = 0.25
 # Another part is reported as missing after this many renewals without one of its own.

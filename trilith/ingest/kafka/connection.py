@@ -27,7 +27,8 @@ _FETCH_AGAIN_MS = 10
 _ROOM_S = 0.1
 _REPORTED_EVERY_S = 60.0
 # librdkafka's default transaction timeout, and the longest that a broker accepts by default.
-_TRANSACTION_MS, _LONGEST_TRANSACTION_MS = 60_000, 900_000
+_TRANSACTION_MS = 60_000
+_LONGEST_TRANSACTION_MS = 900_000
 
 
 @dataclass(frozen=True, slots=True)

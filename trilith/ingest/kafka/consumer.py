@@ -26,9 +26,11 @@ logger = logging.getLogger(__name__)
 # The number of messages to take from the client in one call.
 _AT_ONCE = 10_000
 # A partition is paused while its queue exceeds this many messages or bytes.
-_MOST_WAITING, _MOST_WAITING_BYTES = 50_000, 64 << 20
+_MOST_WAITING = 50_000
+_MOST_WAITING_BYTES = 64 << 20
 # take() stops waiting for a partition that has been silent for this long.
-_TIMEOUT_S, _FETCH_S = 1.0, 0.05
+_TIMEOUT_S = 1.0
+_FETCH_S = 0.05
 # The client reports log truncation only in the text of its offset-out-of-range error.
 _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOTALL)
 
@@ -57,6 +59,16 @@ class PartitionReadState:
     thread: int | None = None
     is_replaced: bool = False
 
+    @property
+    def is_drained(self) -> bool:
+        """Whether all available messages have been fetched and taken."""
+        return self.is_at_end and not self.messages
+
+    @property
+    def is_out_of_range(self) -> bool:
+        """Whether all queued messages have been taken, and the broker lacks the next one."""
+        return self.is_gone and not self.messages
+
 
 class TopicConsumer:
     """A thread-safe consumer of partitions that are opened at an offset. It needs no explicit cleanup.
@@ -81,11 +93,11 @@ class TopicConsumer:
         """Start reading a partition at an offset, replacing any earlier reader of it."""
         with self._lock:
             self._drop_partition(partition)
-            own = self._partition_reads[partition] = PartitionReadState(
+            state = self._partition_reads[partition] = PartitionReadState(
                 offset, self._stopwatch.elapsed_s()
             )
             self._consumer.incremental_assign([self._topic_partition(partition, offset)])
-            return own
+            return state
 
     def close(self, partition: int, opened: PartitionReadState | None = None) -> None:
         """Stop reading a partition, unless it was reopened after the open() call that returned `opened`."""
@@ -102,73 +114,76 @@ class TopicConsumer:
         with self._lock:
             if opened is not None and opened.is_replaced:
                 return []
-            own = self._partition_reads[partition]
-            own.thread = threading.get_ident()
-            while not (own.messages or own.is_at_end or own.is_gone):
+
+            state = self._partition_reads[partition]
+            state.thread = threading.get_ident()
+            while not (state.messages or state.is_at_end or state.is_gone):
                 self._fetch(_FETCH_S)
-                if self._stopwatch.elapsed_s() > own.heard_s + _TIMEOUT_S:
+                if self._stopwatch.elapsed_s() > state.heard_s + _TIMEOUT_S:
                     break
-            messages = own.messages
-            own.messages = []
-            own.n_bytes = 0
+
+            messages = state.messages
+            state.messages = []
+            state.n_bytes = 0
             if messages:
-                own.heard_s = self._stopwatch.elapsed_s()
-                if own.is_paused:
-                    own.is_paused = False
+                state.heard_s = self._stopwatch.elapsed_s()
+                if state.is_paused:
+                    state.is_paused = False
                     # The leader epoch lets the broker detect whether the log was truncated below this offset.
                     epoch = messages[-1].leader_epoch()
                     self._consumer.incremental_assign(
-                        [self._topic_partition(partition, own.next, epoch)]
+                        [self._topic_partition(partition, state.next, epoch)]
                     )
             else:
                 # Fetch now, so that the next call sees new messages.
                 self._fetch(0.0)
+
             if self._fatal_error is not None and not messages:
-                raise SourceError(f"{self._topic.topic}/{partition}", own.next, self._fatal_error)
+                raise SourceError(f"{self._topic.topic}/{partition}", state.next, self._fatal_error)
             return messages
 
     def is_offset_out_of_range(self, partition: int) -> bool:
         """Return whether the broker reported that the next offset does not exist."""
-        own = self._partition_reads[partition]
-        return own.is_gone and not own.messages
+        state = self._partition_reads[partition]
+        return state.is_out_of_range
 
     def is_at_end(self, partition: int) -> bool:
         """Return whether all available messages have been taken."""
-        own = self._partition_reads[partition]
-        return own.is_at_end and not own.messages
+        state = self._partition_reads[partition]
+        return state.is_drained
 
     def is_still_at_end(self, partition: int, timeout_s: float) -> bool:
         """Return whether the broker confirms, within `timeout_s`, that all messages have been taken.
 
         The client reports the end only once, so an idle partition looks the same as an unreachable broker.
         """
-        own = self._partition_reads[partition]
+        state = self._partition_reads[partition]
         try:
             end = self.offset_range(partition, timeout_s)[1]
         except self._kafka.KafkaException:
             return False
-        return own.is_at_end and not own.messages and end <= own.end
+        return state.is_drained and end <= state.end
 
     def fault(self, partition: int) -> str | None:
         """Return the partition's unresolved broker error, or else the client's latest error."""
-        own = self._partition_reads.get(partition)
-        return (own and own.fault) or self._errors.newest
+        state = self._partition_reads.get(partition)
+        return state.fault if state is not None and state.fault else self._errors.newest
 
     def is_down(self, responded_s: float) -> bool:
         """Return whether all brokers seem down. `responded_s` is when another client last got a response."""
         down_s = self._errors.down_s
         heard_s = max(
-            (own.heard_s for own in list(self._partition_reads.values())), default=responded_s
+            (state.heard_s for state in list(self._partition_reads.values())), default=responded_s
         )
         return down_s is not None and down_s > max(heard_s, responded_s)
 
     def wait(self, timeout_s: float) -> None:
         """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
         with self._lock:
-            readings = self._partition_reads.values()
+            states = self._partition_reads.values()
             thread = threading.get_ident()
-            mine = [own for own in readings if own.thread == thread]
-            if not any(own.messages for own in mine or readings):
+            of_thread = [state for state in states if state.thread == thread]
+            if not any(state.messages for state in of_thread or states):
                 self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
 
     def offset_range(self, partition: int, timeout_s: float) -> tuple[int, int]:
@@ -184,13 +199,14 @@ class TopicConsumer:
         Raises KafkaException if no broker responds, and SourceError if access to the topic is denied.
         """
         try:
-            found = self._consumer.list_topics(self._topic.topic, timeout=timeout_s)
+            metadata = self._consumer.list_topics(self._topic.topic, timeout=timeout_s)
         except self._kafka.KafkaException:
             # The client reports the cause through its callback only when it is polled.
             with self._lock:
                 self._fetch(0.0)
             raise
-        topic = found.topics[self._topic.topic]
+
+        topic = metadata.topics[self._topic.topic]
         error = topic.error
         if error and error.code() == self._kafka.KafkaError.TOPIC_AUTHORIZATION_FAILED:
             reason = f"the broker denies access to the topic: {error.str()}; check source.topic, tls and sasl"
@@ -206,10 +222,10 @@ class TopicConsumer:
         return self._kafka.TopicPartition(self._topic.topic, partition, offset, leader_epoch=epoch)
 
     def _drop_partition(self, partition: int) -> None:
-        own = self._partition_reads.pop(partition, None)
-        if own is not None:
-            own.is_replaced = True
-            if not own.is_paused:
+        state = self._partition_reads.pop(partition, None)
+        if state is not None:
+            state.is_replaced = True
+            if not state.is_paused:
                 self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
@@ -226,44 +242,47 @@ class TopicConsumer:
             )
 
     def _dispatch_messages(self, messages: Sequence[Message]) -> None:
-        readings = self._partition_reads
+        states = self._partition_reads
         for message in messages:
-            own = readings.get(message.partition())  # type: ignore[arg-type]
+            state = states.get(message.partition())  # type: ignore[arg-type]
             error = message.error()
             offset = message.offset() or 0
             if error is not None:
-                self._handle_error(error, own, offset)
-            elif own is not None and offset >= own.next:
-                own.next = offset + 1
-                own.messages.append(message)
-                own.n_bytes += len(message)
-                own.is_at_end = False
-        for partition, own in readings.items():
-            if own.messages and not own.is_paused:
-                own.fault = None
-                if len(own.messages) > _MOST_WAITING or own.n_bytes > _MOST_WAITING_BYTES:
-                    own.is_paused = True
-                    own.is_at_end = False
+                self._handle_error(error, state, offset)
+            elif state is not None and offset >= state.next:
+                state.next = offset + 1
+                state.messages.append(message)
+                state.n_bytes += len(message)
+                state.is_at_end = False
+
+        for partition, state in states.items():
+            if state.messages and not state.is_paused:
+                state.fault = None
+                if len(state.messages) > _MOST_WAITING or state.n_bytes > _MOST_WAITING_BYTES:
+                    state.is_paused = True
+                    state.is_at_end = False
                     self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _handle_error(
-        self, error: KafkaError, own: PartitionReadState | None, offset: int = 0
+        self, error: KafkaError, state: PartitionReadState | None, offset: int = 0
     ) -> None:
         codes = self._kafka.KafkaError
         code = error.code()
-        if own is None:
+        if state is None:
             return  # the partition has been closed
+
         if code == codes._PARTITION_EOF:  # noqa: SLF001
-            own.is_at_end = True
-            own.end = offset
-            own.fault, own.heard_s = None, self._stopwatch.elapsed_s()
+            state.is_at_end = True
+            state.end = offset
+            state.fault = None
+            state.heard_s = self._stopwatch.elapsed_s()
         elif code in (codes._AUTO_OFFSET_RESET, codes.OFFSET_OUT_OF_RANGE):  # noqa: SLF001
-            own.is_gone = True
-            found = _CUT_OFF.search(error.str())
-            own.cut_off_at = None if found is None else int(found[1])
+            state.is_gone = True
+            truncation = _CUT_OFF.search(error.str())
+            state.cut_off_at = None if truncation is None else int(truncation[1])
         else:
-            if own.fault is None:
+            if state.fault is None:
                 logger.warning(
                     "%s: the broker returned an error: %s; retrying", self._topic.topic, error.str()
                 )
-            own.fault = error.str()
+            state.fault = error.str()

@@ -28,7 +28,8 @@ MOST_VALUES = 1_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY_US = 86_400_000_000
 # Converting bytes to digits takes quadratic time. No database has longer decimals.
-_MOST_DECIMAL_BYTES, _MOST_SCALE = 512, 1_000
+_MOST_DECIMAL_BYTES = 512
+_MOST_SCALE = 1_000
 # From this many floats on, Arrow formats them faster than NumPy.
 _MANY = 16
 
@@ -78,7 +79,7 @@ class SchemaShape:
 class Decoder(Protocol):
     """A thread-safe decoder for the messages of one schema."""
 
-    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
+    def decode(self, message: bytes, at: int, budget: ValueBudget) -> dict[str, Any]:
         """Decode the record at byte `at`. Unrequested members may be omitted. Raises UndecodableError."""
         ...
 

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.connection import KafkaTopic
 
 # The interval and the timeout of requests to the broker.
-_EVERY_S, _CALL_TIMEOUT_S = 1.0, 10.0
+_EVERY_S = 1.0
+_CALL_TIMEOUT_S = 10.0
 
 
 class TopicIdentity:
@@ -45,10 +46,11 @@ class TopicIdentity:
                 # Ignore errors here, because the consumer reports problems with the topic.
                 if self._pending_request.exception() is None:
                     self.responded_s = self._requested_s
-                    if found := self._pending_request.result().topic_id:
-                        self._id = self._id or str(found)
-                        self.is_another |= str(found) != self._id
+                    if topic_id := self._pending_request.result().topic_id:
+                        self._id = self._id or str(topic_id)
+                        self.is_another |= str(topic_id) != self._id
                 self._pending_request = None
+
             now_s = self._clock.monotonic_s()
             if self._pending_request is None and now_s >= self._next_check_s:
                 self._requested_s = now_s

@@ -25,7 +25,8 @@ LIBRDKAFKA_NAMES: dict[Partitioner, str] = {
 NO_KEY = -1
 
 # The constants of org.apache.kafka.common.utils.Utils.murmur2.
-_SEED, _FACTOR = 0x9747B28C, np.uint32(0x5BD1E995)
+_SEED = 0x9747B28C
+_FACTOR = np.uint32(0x5BD1E995)
 
 
 def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -> I64:
@@ -35,6 +36,7 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
     """
     if column not in records.schema.names:
         return np.full(records.num_rows, NO_KEY, np.int64)
+
     values, _ = as_strings(records[column])
     distinct, numbers = dictionary_encode(values)
     keys: list[Any] = distinct.cast(pa.binary()).to_pylist()
@@ -51,9 +53,11 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
 
 
 def _murmur2(keys: Sequence[bytes]) -> U32:
+    """Compute Kafka's MurmurHash2 of keys that all have the same length."""
     length = len(keys[0])
     padding = bytes(-length % 4)
     words = np.frombuffer(padding.join(keys) + padding, "<u4").reshape(len(keys), (length + 3) // 4)
+
     mixed: Any = words[:, : length // 4] * _FACTOR
     mixed = (mixed ^ (mixed >> 24)) * _FACTOR
     hashes: Any = np.full(len(keys), _SEED ^ length, np.uint32)

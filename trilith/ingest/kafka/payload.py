@@ -38,7 +38,9 @@ ROWS_A_MESSAGE = 4_096
 _OFFSET: Callable[[Message], int] = methodcaller("offset")
 _VALUE: Callable[[Message], bytes | None] = methodcaller("value")
 # Columns that come from the message's metadata instead of its payload.
-KEY, TIMESTAMP, HEADER = "kafka.key", "kafka.timestamp_ms", "kafka.headers."
+KEY = "kafka.key"
+TIMESTAMP = "kafka.timestamp_ms"
+HEADER = "kafka.headers."
 # The possible lengths of a schema registry's message prefix, by first byte. Confluent: 0 and a 4-byte schema
 # ID. Apicurio: 0 and 8 bytes. AWS Glue: 3, a compression byte and 16 bytes. JSON never starts with these
 # bytes.
@@ -67,16 +69,18 @@ class PayloadDecoder(Protocol):
 
 def make_payload_decoder(kind: PayloadFormat, columns: Sequence[str] | None) -> PayloadDecoder:
     """Return the message decoder for a payload format. `columns=None` selects all fields but no metadata."""
-    own, meta = split_metadata(columns)
+    payload_columns, meta = split_metadata(columns)
     if kind == "arrow":
-        return _ArrowPayload(own, meta)
-    return _ObjectPayload(kind, own, meta)
+        return _ArrowPayload(payload_columns, meta)
+    return _ObjectPayload(kind, payload_columns, meta)
 
 
 def split_metadata(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
     """Split column names into payload columns and message metadata columns."""
-    own = None if columns is None else [name for name in columns if not is_metadata_column(name)]
-    return own, () if columns is None else tuple(filter(is_metadata_column, columns))
+    if columns is None:
+        return None, ()
+    payload_columns = [name for name in columns if not is_metadata_column(name)]
+    return payload_columns, tuple(filter(is_metadata_column, columns))
 
 
 class _ObjectPayload:
@@ -98,11 +102,12 @@ class _ObjectPayload:
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        for at in range(0, len(messages), DEFAULT_CHUNK_ROWS):
-            part = messages[at : at + DEFAULT_CHUNK_ROWS]
+        for index in range(0, len(messages), DEFAULT_CHUNK_ROWS):
+            part = messages[index : index + DEFAULT_CHUNK_ROWS]
             start = _OFFSET(part[0]) - first
             end = _OFFSET(part[-1]) - first + 1
             yield from chunks_for_lost_range(partition, begin, start, self.columns)
+
             values: Any = list(map(_VALUE, part))
             if None in values:
                 # Tombstones mark deleted keys and are not records.
@@ -114,6 +119,7 @@ class _ObjectPayload:
                 values = list(map(_VALUE, part))
             offsets = np.fromiter(map(_OFFSET, part), np.int64, len(part)) - first
             chunk = self._parse_values(Span(partition, start, end), offsets, values)
+
             if self._meta:
                 kept = part
                 if len(chunk.offsets) < len(part):
@@ -131,11 +137,15 @@ class _ObjectPayload:
         chunk = self._parser.parse(span, offsets, values)
         if not chunk.rejected:
             return chunk
+
+        # Only some messages may have a prefix. One that keeps it is not JSON, and gets a more helpful reason.
         bare = list(map(_strip_registry_prefix, values))
         if bare != values:
             chunk = self._parser.parse(span, offsets, bare)
         binary = {
-            at for at, value in zip(offsets.tolist(), bare, strict=True) if _has_prefix(value)
+            offset
+            for offset, value in zip(offsets.tolist(), bare, strict=True)
+            if _has_prefix(value)
         }
         rejected = [
             replace(record, reason=_BINARY) if record.offset in binary else record
@@ -169,16 +179,17 @@ class _ArrowPayload:
             return EventChunk(Span(partition, start, begin), rows, columns, rejected, skipped)
 
         for message in messages:
-            at = (_OFFSET(message) - first) * self.stride
-            if at > begin:
+            message_begin = (_OFFSET(message) - first) * self.stride
+            if message_begin > begin:
                 if start < begin:
                     yield build_chunk()
-                yield from chunks_for_lost_range(partition, begin, at, self.columns)
+                yield from chunks_for_lost_range(partition, begin, message_begin, self.columns)
                 held = []
                 offsets = []
                 rejected = []
-                start = at
-                begin = at
+                start = message_begin
+                begin = message_begin
+
             try:
                 records = self._decode_records(message.value())
             except (pa.ArrowException, OSError, ValueError) as error:
@@ -186,19 +197,21 @@ class _ArrowPayload:
                 rejected.append(RejectedRecord(partition, begin, reason, ""))
             else:
                 # When resuming within a message, skip the rows that were already read.
-                records = records.slice(begin - at)
+                records = records.slice(begin - message_begin)
                 if records.num_rows:
                     if self._meta:
                         records = with_metadata(records, self._meta, [message] * records.num_rows)
                     held.append(records)
                     offsets.append(np.arange(begin, begin + records.num_rows))
-            begin = at + self.stride
+
+            begin = message_begin + self.stride
             if sum(map(len, offsets)) >= DEFAULT_CHUNK_ROWS:
                 yield build_chunk()
                 held = []
                 offsets = []
                 rejected = []
                 start = begin
+
         if start < begin:
             yield build_chunk()
 
@@ -211,6 +224,7 @@ class _ArrowPayload:
         table = opened.read_all()
         if table.num_rows > ROWS_A_MESSAGE:
             raise _TooManyRowsError(f"a message of more than {ROWS_A_MESSAGE} rows")
+
         batches = table.combine_chunks().to_batches()
         records: pa.RecordBatch = (
             batches[0] if batches else pa.RecordBatch.from_pylist([], schema=table.schema)

@@ -65,6 +65,7 @@ class TopicProducer:
         self._partitions_until_s = float("-inf")
         self._topic = topic
         self._payload = payload
+
         settings = topic.client_settings(
             linger_ms=1, compression_type="zstd", partitioner=LIBRDKAFKA_NAMES[partitioner]
         )
@@ -91,14 +92,15 @@ class TopicProducer:
     def _encode_messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
         if self._payload == "arrow":
             for partition, rows in self._group_by_partition(records):
-                for at in range(0, rows.num_rows, ROWS_A_MESSAGE):
-                    part = rows.slice(at, ROWS_A_MESSAGE)
+                for index in range(0, rows.num_rows, ROWS_A_MESSAGE):
+                    part = rows.slice(index, ROWS_A_MESSAGE)
                     yield _Message(part, serialize(part), partition=partition)
             return
+
         encode = msgspec.json.encode if self._payload == "json" else msgspec.msgpack.encode
-        for at, row in enumerate(unpack_columns(records).to_pylist()):
+        for index, row in enumerate(unpack_columns(records).to_pylist()):
             key = None if self._key is None else row[self._key].encode()
-            yield _Message(records.slice(at, 1), encode(row), key)
+            yield _Message(records.slice(index, 1), encode(row), key)
 
     def _group_by_partition(self, records: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Group records by their key's Kafka partition, so that each group can be sent as one Arrow message."""
@@ -115,12 +117,12 @@ class TopicProducer:
         now_s = SystemClock().monotonic_s()
         if now_s >= self._partitions_until_s:
             try:
-                found = self._producer.list_topics(name, timeout=_CALL_TIMEOUT_S).topics[name]
+                metadata = self._producer.list_topics(name, timeout=_CALL_TIMEOUT_S).topics[name]
             except self._kafka.KafkaException as error:
                 reason = error.args[0].str()
                 raise SinkError(f"cannot write records to topic {name}: {reason}") from error
-            if found.partitions:
-                self._partitions = len(found.partitions)
+            if metadata.partitions:
+                self._partitions = len(metadata.partitions)
                 self._partitions_until_s = now_s + _METADATA_S
         return self._partitions
 
@@ -138,13 +140,19 @@ class TopicProducer:
                 )
             except self._kafka.KafkaException as error:
                 failures.append((message, error.args[0]))
+
+        # Keep waiting while the broker is slow, but still accepts messages.
         before = len(self._producer)
-        while 0 < (left := self._producer.flush(_CALL_TIMEOUT_S)) < before:
-            before = left  # the broker is slow, but still accepts messages
+        left = self._producer.flush(_CALL_TIMEOUT_S)
+        while 0 < left < before:
+            before = left
+            left = self._producer.flush(_CALL_TIMEOUT_S)
+
         others = [error.str() for _, error in failures if not is_bad_record(error)]
         if left or others:
             reason = others[0] if others else f"no response for {_CALL_TIMEOUT_S:g} s"
             raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")
+
         for message, failure in failures:
             count = message.records.num_rows
             if len(messages) > 1:

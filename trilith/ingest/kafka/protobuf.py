@@ -46,20 +46,21 @@ _WRAPPER = re.compile(r"google\.protobuf\.(Double|Float|U?Int(32|64)|Bool|String
 _FREE_FORM = ("google.protobuf.Struct", "google.protobuf.Value", "google.protobuf.ListValue")
 _US = 1_000_000
 _WELL_KNOWN: Mapping[str, Callable[[Any], Any]] = {
-    "google.protobuf.Timestamp": lambda at: decoding.to_datetime(
-        at.seconds * _US + at.nanos // 1_000
+    "google.protobuf.Timestamp": lambda time: decoding.to_datetime(
+        time.seconds * _US + time.nanos // 1_000
     ),
     "google.protobuf.Duration": lambda span: (span.seconds * 10**9 + span.nanos) / 10**9,
-    "google.type.Date": lambda on: decoding.format_date(on.year, on.month, on.day),
-    "google.type.TimeOfDay": lambda at: decoding.format_time_of_day(
-        (at.hours * 3_600 + at.minutes * 60 + at.seconds) * _US + at.nanos // 1_000
+    "google.type.Date": lambda day: decoding.format_date(day.year, day.month, day.day),
+    "google.type.TimeOfDay": lambda time: decoding.format_time_of_day(
+        (time.hours * 3_600 + time.minutes * 60 + time.seconds) * _US + time.nanos // 1_000
     ),
     "google.type.Decimal": lambda number: _strip_trailing_zeros(number.value),
     "confluent.type.Decimal": lambda number: decoding.decode_decimal(number.value, number.scale),
 }
 _ZEROS = re.compile(r"(-?[0-9]{1,400}\.[0-9]{0,400}[1-9])0{1,400}")
 # Message indexes are varints with 7 bits per byte. Three bytes suffice for any schema.
-_MORE, _MOST_SHIFT = 0x80, 21
+_MORE = 0x80
+_MOST_SHIFT = 21
 
 
 class ProtobufDecoder:
@@ -71,28 +72,33 @@ class ProtobufDecoder:
         # Use a private pool, because other versions of the schema have the same names.
         self._pool: Any = descriptor_pool.DescriptorPool()
         self._files: dict[str, Any] = {}
+
         file = _parse_file(schema.text)
         try:
             self._add_file("the schema", file, schema.references)
         except (TypeError, RecursionError) as error:
             raise BadSchemaError(str(error)) from error
         self._file = self._defining_file(file)
+
         self._build_lock = threading.Lock()
         self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
         self._converters: dict[str, Convert] = {}
         self._shapes: dict[str, SchemaShape] = {}
         self._roots: list[SchemaShape] = []
 
-    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
-        index, at = (
-            ((0,), at + 1) if message[at : at + 1] == b"\0" else _parse_message_index(message, at)
-        )
+    def decode(self, message: bytes, at: int, budget: ValueBudget) -> dict[str, Any]:
+        if message[at : at + 1] == b"\0":  # short for the file's first type
+            index: tuple[int, ...] = (0,)
+            at += 1
+        else:
+            index, at = _parse_message_index(message, at)
+
         parse, convert = self._readers.get(index) or self._message_reader(index)
         try:
             parsed = parse(message[at:])
         except (DecodeError, UnicodeError) as error:
             raise UndecodableError(_INVALID_RECORD) from error
-        record: dict[str, Any] = convert(parsed, room, 0)
+        record: dict[str, Any] = convert(parsed, budget, 0)
         return record
 
     def has_column(self, column: str) -> bool:
@@ -102,10 +108,10 @@ class ProtobufDecoder:
         self._files[name] = file
         for other in file.dependency:
             if other not in self._files:
-                found = (
+                imported = (
                     _parse_file(references[other]) if other in references else _builtin_file(other)
                 )
-                self._add_file(other, found, references)
+                self._add_file(other, imported, references)
         file.name = name
         self._pool.Add(file)
 
@@ -129,6 +135,7 @@ class ProtobufDecoder:
                 raise UndecodableError(_NO_SUCH_TYPE)
             names.append(types[place].name)
             types = types[place].nested_type
+
         with self._build_lock:
             kind = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
             parse = message_factory.GetMessageClass(kind).FromString
@@ -143,9 +150,9 @@ class ProtobufDecoder:
             if members is None or field.name in members
         ]
 
-        def convert(message: Any, room: ValueBudget, depth: int) -> dict[str, Any]:
+        def convert(message: Any, budget: ValueBudget, depth: int) -> dict[str, Any]:
             if depth:
-                _check_depth_and_budget(room, depth, len(steps) + 1)
+                _check_depth_and_budget(budget, depth, len(steps) + 1)
             record: dict[str, Any] = {}
             for name, may_lack, step in steps:
                 if may_lack and not message.HasField(name):
@@ -153,21 +160,23 @@ class ProtobufDecoder:
                 elif step is None:
                     record[name] = getattr(message, name)
                 else:
-                    record[name] = step(getattr(message, name), room, depth + 1)
+                    record[name] = step(getattr(message, name), budget, depth + 1)
             return record
 
         return convert
 
     def _field_converter(self, field: Any) -> Convert | None:
         if _is_map(field):
-            value = (
+            convert_value = (
                 self._value_converter(field.message_type.fields_by_name["value"])
                 or _identity_converter
             )
             # Sort the keys, because the library's order differs between processes.
-            return lambda found, room, depth: {
-                as_string(key): value(found[key], room, depth) for key in sorted(found, key=str)
+            return lambda entries, budget, depth: {
+                as_string(key): convert_value(entries[key], budget, depth)
+                for key in sorted(entries, key=str)
             }
+
         step = self._value_converter(field)
         if not is_repeated(field):
             return step
@@ -175,7 +184,7 @@ class ProtobufDecoder:
             return _as_converter(decoding.shorten_float32_list)
         if step is None:
             return _as_converter(list)
-        return lambda items, room, depth: [step(item, room, depth) for item in items]
+        return lambda items, budget, depth: [step(item, budget, depth) for item in items]
 
     def _value_converter(self, field: Any) -> Convert | None:
         if field.enum_type is not None:
@@ -183,11 +192,12 @@ class ProtobufDecoder:
             names = {
                 member.number: member.name for member in reversed(list(field.enum_type.values))
             }
-            return lambda number, _room, _depth: names.get(number, number)
+            return lambda number, _budget, _depth: names.get(number, number)
         if field.type == FieldDescriptor.TYPE_FLOAT:
             return _as_converter(decoding.shorten_float32)
         if field.type == FieldDescriptor.TYPE_BYTES:
             return _as_converter(decoding.decode_if_utf8)
+
         kind = field.message_type
         if kind is None:
             return None
@@ -198,28 +208,36 @@ class ProtobufDecoder:
             return _convert_struct_value
         if _WRAPPER.fullmatch(name):
             step = self._value_converter(kind.fields_by_name["value"]) or _identity_converter
-            return lambda box, room, depth: step(box.value, room, depth)
+            return lambda box, budget, depth: step(box.value, budget, depth)
 
-        def convert(message: Any, room: ValueBudget, depth: int) -> Any:
+        def convert(message: Any, budget: ValueBudget, depth: int) -> Any:
             # Build this lazily, because a type may be recursive.
             if name not in self._converters:
                 self._converters[name] = self._message_converter(kind, None)
-            return self._converters[name](message, room, depth)
+            return self._converters[name](message, budget, depth)
 
         return convert
 
     def _message_shape(self, kind: Any) -> SchemaShape:
-        if kind.full_name not in self._shapes:
-            shape = self._shapes[kind.full_name] = SchemaShape(is_open=kind.full_name in _FREE_FORM)
-            for field in () if kind.full_name in _WELL_KNOWN else kind.fields:
-                inner = field.message_type
-                # A string may contain a JSON object, and a list may hold the key-value entries of a map.
-                is_open = field.type == FieldDescriptor.TYPE_STRING or (
-                    inner is not None and is_repeated(field) and "value" in inner.fields_by_name
-                )
-                others = [] if inner is None else [self._message_shape(inner)]
-                shape.members[field.name] = SchemaShape(is_open=is_open, others=others)
-        return self._shapes[kind.full_name]
+        if kind.full_name in self._shapes:
+            return self._shapes[kind.full_name]
+
+        # Register the shape before its members, because a type may be recursive.
+        shape = self._shapes[kind.full_name] = SchemaShape(is_open=kind.full_name in _FREE_FORM)
+        if kind.full_name in _WELL_KNOWN:
+            return shape
+
+        for field in kind.fields:
+            inner = field.message_type
+            may_hold_json = field.type == FieldDescriptor.TYPE_STRING
+            may_be_map = (
+                inner is not None and is_repeated(field) and "value" in inner.fields_by_name
+            )
+            others = [] if inner is None else [self._message_shape(inner)]
+            shape.members[field.name] = SchemaShape(
+                is_open=may_hold_json or may_be_map, others=others
+            )
+        return shape
 
 
 def _parse_message_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
@@ -236,12 +254,14 @@ def _parse_message_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]
 
 def _parse_zigzag_varint(message: bytes, at: int) -> tuple[int, int]:
     """Parse a non-negative zigzag varint. Return it and the next position."""
-    found = 0
+    zigzag = 0
     for shift, byte in zip(range(0, _MOST_SHIFT, 7), message[at : at + 3], strict=False):
-        found |= (byte & ~_MORE) << shift
+        zigzag |= (byte & ~_MORE) << shift
         at += 1
-        if not byte & _MORE and not found & 1:
-            return found >> 1, at
+        is_last_byte = not byte & _MORE
+        is_negative = zigzag & 1
+        if is_last_byte and not is_negative:
+            return zigzag >> 1, at
     raise UndecodableError(_NO_SUCH_TYPE)
 
 
@@ -256,12 +276,13 @@ def _parse_file(text: str) -> Any:
 
 def _builtin_file(name: str) -> Any:
     """Return the descriptor of a .proto file that ships with the installed libraries."""
-    found = _BUILT_IN.fullmatch(name)
+    match = _BUILT_IN.fullmatch(name)
     modules = []
-    if found is not None:
+    if match is not None:
         is_googles = name.startswith("google/")
-        folders = [found[1].replace("/", ".")] if is_googles else _CONFLUENT
-        modules = [f"{folder}.{found[2]}_pb2" for folder in folders]
+        folders = [match[1].replace("/", ".")] if is_googles else _CONFLUENT
+        modules = [f"{folder}.{match[2]}_pb2" for folder in folders]
+
     for module in modules:
         try:
             file = importlib.import_module(module).DESCRIPTOR
@@ -274,24 +295,26 @@ def _builtin_file(name: str) -> Any:
     raise BadSchemaError(f"the schema imports {name}, which is not among its references")
 
 
-def _convert_struct_value(message: Any, room: ValueBudget, depth: int) -> Any:
-    _check_depth_and_budget(room, depth, 1)
+def _convert_struct_value(message: Any, budget: ValueBudget, depth: int) -> Any:
+    _check_depth_and_budget(budget, depth, 1)
     name = message.DESCRIPTOR.name
     if name == "Struct":
         fields = message.fields
-        return {key: _convert_struct_value(fields[key], room, depth + 1) for key in sorted(fields)}
+        return {
+            key: _convert_struct_value(fields[key], budget, depth + 1) for key in sorted(fields)
+        }
     if name == "ListValue":
-        return [_convert_struct_value(item, room, depth + 1) for item in message.values]
+        return [_convert_struct_value(item, budget, depth + 1) for item in message.values]
     chosen = message.WhichOneof("kind")
     if chosen in ("struct_value", "list_value"):
-        return _convert_struct_value(getattr(message, chosen), room, depth)
+        return _convert_struct_value(getattr(message, chosen), budget, depth)
     return None if chosen in (None, "null_value") else getattr(message, chosen)
 
 
-def _check_depth_and_budget(room: ValueBudget, depth: int, values: int) -> None:
+def _check_depth_and_budget(budget: ValueBudget, depth: int, values: int) -> None:
     if depth >= MOST_DEPTH:
         raise UndecodableError("Protobuf that is nested too deeply")
-    room.spend(values)
+    budget.spend(values)
 
 
 def _is_nullable(field: Any) -> bool:
@@ -305,13 +328,13 @@ def _is_map(field: Any) -> bool:
 
 def _strip_trailing_zeros(number: str) -> str:
     """Strip trailing zeros, as in 12.50 to 12.5, so that the string gives the same ID as the number."""
-    found = _ZEROS.fullmatch(number)
-    return number if found is None else found[1]
+    match = _ZEROS.fullmatch(number)
+    return number if match is None else match[1]
 
 
 def _as_converter(convert: Callable[[Any], Any]) -> Convert:
-    return lambda value, _room, _depth: convert(value)
+    return lambda value, _budget, _depth: convert(value)
 
 
-def _identity_converter(value: Any, _room: ValueBudget, _depth: int) -> Any:
+def _identity_converter(value: Any, _budget: ValueBudget, _depth: int) -> Any:
     return value

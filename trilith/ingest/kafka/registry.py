@@ -88,6 +88,7 @@ class RegistryClient:
         # Request compiled descriptors, so that no .proto parser is needed.
         self._schema_format = "serialized" if kind == "protobuf" else None
         self._error_type = SchemaRegistryError
+
         settings = {"url": registry.url, "timeout": _CALL_TIMEOUT_S, "max.retries": 0}
         try:
             self._client: Any = SchemaRegistryClient({**settings, **registry.settings})
@@ -107,29 +108,30 @@ class RegistryClient:
         References are fetched only if the schema has the expected format. Raises RegistryError.
         """
         if isinstance(schema_id, UUID):
-            found = self._call_registry(
+            fetched = self._call_registry(
                 self._client.get_schema_by_guid, str(schema_id), fmt=self._schema_format
             )
             subject = None
         else:
             subject = self._subject
-            found = self._call_or_none(
+            fetched = self._call_or_none(
                 self._client.get_schema, schema_id, subject, fmt=self._schema_format
             )
-            if found is None:
+            if fetched is None:
                 # The producer may name its subjects after the record instead of the topic.
                 subject = None
-                found = self._call_registry(
+                fetched = self._call_registry(
                     self._client.get_schema, schema_id, fmt=self._schema_format
                 )
-        if found is None:
+        if fetched is None:
             return None
-        kind = str(found.schema_type or "avro").lower()
-        if kind != self._kind or not found.references:
-            return Schema(kind, self._schema_text(found), {})
+
+        kind = str(fetched.schema_type or "avro").lower()
+        if kind != self._kind or not fetched.references:
+            return Schema(kind, self._schema_text(fetched), {})
         context = "" if subject is None else self._schema_context(schema_id)
         return Schema(
-            kind, self._schema_text(found), self._fetch_references(found, schema_id, context)
+            kind, self._schema_text(fetched), self._fetch_references(fetched, schema_id, context)
         )
 
     def _schema_context(self, schema_id: SchemaId) -> str:
@@ -151,29 +153,31 @@ class RegistryClient:
                 if _subject_context(reference.subject)
                 else f"{parent}{reference.subject}"
             )
+
             # Old messages may still need a version that was deleted.
-            found = self._call_registry(
+            version = self._call_registry(
                 self._client.get_version,
                 subject,
                 reference.version,
                 deleted=True,
                 fmt=self._schema_format,
             )
-            if found is None or len(texts) == _MOST_REFERENCES:
+            if version is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
                     f"{self._registry} did not return every schema that schema {schema_id} refers to, "
                     f"such as version {reference.version} of {subject}; register the missing schema again",
                     is_transient=False,
                 )
-            texts[reference.name] = self._schema_text(found.schema)
-            own = _subject_context(subject) or _subject_context(found.subject)
-            waiting += [(inner, own) for inner in found.schema.references or ()]
+
+            texts[reference.name] = self._schema_text(version.schema)
+            inner_context = _subject_context(subject) or _subject_context(version.subject)
+            waiting += [(inner, inner_context) for inner in version.schema.references or ()]
         return texts
 
-    def _call_or_none(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _call_or_none(self, method: Callable[..., Any], *arguments: object, **named: object) -> Any:
         """Call the registry, and return None if the response is 403 Forbidden or 404 Not Found."""
         try:
-            return self._call_registry(ask, *arguments, **named)
+            return self._call_registry(method, *arguments, **named)
         except RegistryError as error:
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 raise
@@ -184,13 +188,16 @@ class RegistryClient:
             raise self._unexpected_response("no schema text")
         return schema.schema_str
 
-    def _call_registry(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _call_registry(
+        self, method: Callable[..., Any], *arguments: object, **named: object
+    ) -> Any:
         """Call the registry, and return None if the schema is unknown. Errors are raised without credentials."""
         place = self._registry.place
         try:
-            return ask(*arguments, **named)
+            return method(*arguments, **named)
         except self._error_type as error:
-            status, code = error.http_status_code, error.error_code
+            status = error.http_status_code
+            code = error.error_code
         except (ValueError, KeyError, TypeError, AttributeError):
             raise self._unexpected_response(
                 "a response that is not from a schema registry"
@@ -203,6 +210,7 @@ class RegistryClient:
                 f"{self._registry} does not respond ({self._redact_error(error)}); check {place}"
             )
             raise RegistryError(reason, is_transient=True) from None
+
         if code == _NO_SUCH_SCHEMA:
             return None
         if status in _LATER or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
@@ -233,8 +241,8 @@ class RegistryClient:
 
 
 def _subject_context(subject: object) -> str:
-    found = _CONTEXT.match(str(subject))
-    return "" if found is None else found[0]
+    match = _CONTEXT.match(str(subject))
+    return "" if match is None else match[0]
 
 
 def _is_tls_error(error: BaseException | None) -> bool:

@@ -62,9 +62,9 @@ class SchemaPayload:
         """Create the converter. Messages larger than `most_bytes` are rejected. KafkaSettings explains
         `counted_us`.
         """
-        own, self._meta = split_metadata(columns)
-        self.columns = (*(own or ()), *self._meta)
-        self._parser = ObjectParser(own)
+        payload_columns, self._meta = split_metadata(columns)
+        self.columns = (*(payload_columns or ()), *self._meta)
+        self._parser = ObjectParser(payload_columns)
         self._schemas = schemas
         self._most_bytes = most_bytes
         self._counted_us = counted_us
@@ -79,15 +79,15 @@ class SchemaPayload:
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        at = 0
-        while at < len(messages):
-            part = messages[at : at + DEFAULT_CHUNK_ROWS]
+        start = 0
+        while start < len(messages):
+            part = messages[start : start + DEFAULT_CHUNK_ROWS]
             chunk, count = self._decode_chunk(partition, first, part)
             if chunk is None:
                 return
             yield from chunks_for_lost_range(partition, begin, chunk.span.begin, self.columns)
             yield chunk
-            at = at + count
+            start = start + count
             begin = chunk.span.end
 
     def _decode_chunk(
@@ -100,41 +100,47 @@ class SchemaPayload:
         budget = ValueBudget()
         weight = 0
         count = 0
+
         for message in messages:
             value = message.value()
             budget.taken = 0
             # Tombstones mark deleted keys and are not records.
             if value is not None:
                 try:
-                    found = self._decode_record(message, value, budget)
+                    decoded = self._decode_record(message, value, budget)
                 except UndecodableError as error:
-                    found = UnusableMessage(str(error))
+                    decoded = UnusableMessage(str(error))
                 except (_NotYetError, RegistryError) as error:
                     if count or isinstance(error, _NotYetError):
                         break
                     raise
+
                 offset = message.offset() - first
-                if isinstance(found, UnusableMessage):
+                if isinstance(decoded, UnusableMessage):
                     text = printable_text(value)
                     rejected.append(
-                        RejectedRecord(partition, offset, found.reason, text, found.value)
+                        RejectedRecord(partition, offset, decoded.reason, text, decoded.value)
                     )
                 else:
-                    records.append(found)
+                    records.append(decoded)
                     offsets.append(offset)
                     weight += len(value) + budget.taken
+
             count += 1
             if weight >= _CHUNK_WEIGHT:
                 break
         if not count:
             return None, 0
+
         span = Span(
             partition, messages[0].offset() - first, messages[count - 1].offset() - first + 1
         )
-        if (name := self._counted_us) is not None:
+        name = self._counted_us
+        if name is not None:
             for record in records:
                 if isinstance(record.get(name), datetime):
                     record[name] = datetime_to_us(record[name])
+
         chunk = self._parser.from_objects(span, np.array(offsets, np.int64), records, rejected)
         if self._meta:
             by_offset = {message.offset() - first: message for message in messages[:count]}
@@ -143,26 +149,28 @@ class SchemaPayload:
         return chunk, count
 
     def _decode_record(
-        self, message: Any, value: bytes, room: ValueBudget
+        self, message: Any, value: bytes, budget: ValueBudget
     ) -> dict[str, Any] | UnusableMessage:
         if len(value) > self._most_bytes:
             raise UndecodableError(f"longer than {self._most_bytes} bytes")
+
         headers = message.headers()
-        named = dict(headers).get(_HEADER) if headers else None
-        head = value if named is None else named
+        header = dict(headers).get(_HEADER) if headers else None
+        head = value if header is None else header
         end = _ID_ENDS.get(head[:1], 0)
         if not 0 < end <= len(head):
-            if named is not None or not value.lstrip().startswith(b"{"):
+            if header is not None or not value.lstrip().startswith(b"{"):
                 raise UndecodableError(_NO_ID)
-            found = parse_json_object(value)
-            return UnusableMessage(found) if isinstance(found, str) else found
+            decoded = parse_json_object(value)
+            return UnusableMessage(decoded) if isinstance(decoded, str) else decoded
+
         decoder = self._decoders.get(head[:end]) or self._get_decoder(head[:end], message)
         if isinstance(decoder, UnusableMessage):
             return decoder
-        if named is None:
-            return decoder.decode(value, end, room)
+        if header is None:
+            return decoder.decode(value, end, budget)
         # Protobuf's message index is in the header as well.
-        return decoder.decode(head[end:] + value, 0, room)
+        return decoder.decode(head[end:] + value, 0, budget)
 
     def _get_decoder(self, head: bytes, message: Message) -> Decoder | UnusableMessage:
         if head in self._unusable:
@@ -170,11 +178,12 @@ class SchemaPayload:
         schema_id = UUID(bytes=head[1:]) if head[0] else int.from_bytes(head[1:], "big")
         at_ms = timestamp_ms(message)
         written_us = None if at_ms is None else at_ms * 1_000
-        found = self._schemas.make_decoder(schema_id, self._parser.members, written_us)
-        if found is None:
+        decoder = self._schemas.make_decoder(schema_id, self._parser.members, written_us)
+
+        if decoder is None:
             raise _NotYetError
-        if not isinstance(found, UnusableMessage):
-            self._decoders[head] = found
-        elif found.is_permanent:
-            self._unusable[head] = found
-        return found
+        if not isinstance(decoder, UnusableMessage):
+            self._decoders[head] = decoder
+        elif decoder.is_permanent:
+            self._unusable[head] = decoder
+        return decoder

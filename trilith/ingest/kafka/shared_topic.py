@@ -114,6 +114,7 @@ class SharedTopic(KafkaTopicSource):
         # A record without a key goes to the joiner that owns the partition. That joiner counts the record as unusable.
         owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
         is_misplaced = owners != number % share.parts
+
         # Tell the other joiners about a misrouted record. That is unnecessary if the number of partitions is not a
         # multiple of the number of joiners, because every joiner then already reads all partitions.
         if (
@@ -134,10 +135,11 @@ class SharedTopic(KafkaTopicSource):
         """Check the oldest records of other joiners' partitions for records that are misrouted."""
         whole = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
         for name in whole.partitions():
-            if not self._reads_all and not self._is_own_partition(
-                self._parse_partition_name(name)[0]
-            ):
-                for chunk in whole.preview(name) if whole.count_records(name) else ():
+            if self._reads_all:
+                return
+            number, _ = self._parse_partition_name(name)
+            if not self._is_own_partition(number) and whole.count_records(name):
+                for chunk in whole.preview(name):
                     self._owning_joiners(chunk)
 
     def _poll_misrouting_reports(self, timeout_s: float) -> str | None:
@@ -157,6 +159,7 @@ class SharedTopic(KafkaTopicSource):
                 f"the broker denies access to consumer group {self._share.group}"
             )
             return None
+
         for report in reports:
             if report.offset >= 0:
                 self._switch_to_all_partitions(

@@ -41,10 +41,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PRODUCER, _NUMBER, _MARK = "trilith.producer", "trilith.number", "trilith.mark"
+_PRODUCER = "trilith.producer"
+_NUMBER = "trilith.number"
+_MARK = "trilith.mark"
 # The sequence number, the record's index in its append, and the append's record count.
 _Number = struct.Struct("<QII")
-_CALL_TIMEOUT_S, _POLL_S = 30.0, 0.1
+_CALL_TIMEOUT_S = 30.0
+_POLL_S = 0.1
 # The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
 _FIRST_STEP = 10_000
 # After this many invalid records in a row, the topic is at fault. Skipping them would lose every example.
@@ -84,11 +87,13 @@ class KafkaSink:
         self._name = producer
         self._partition_label = f"{topic.topic}/{partition}"
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
+
         self._timeout_s = topic.transaction_timeouts()["transaction.timeout.ms"] / 1000
         idempotence = str(topic.settings.get("enable.idempotence")).lower()
         self._allows_duplicates = idempotence in ("false", "f", "0")
         if overridden := ", ".join(filter(_FIXED.fullmatch, topic.settings)):
             logger.warning("transactions on %s override the settings %s", topic.topic, overridden)
+
         # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
@@ -103,6 +108,7 @@ class KafkaSink:
         self._newest = _Append()
         self.topic_partitions = self.too_large = 0
         self.mark: bytes | None = None
+
         if takes_over:
             self.take_over()
         else:
@@ -123,8 +129,8 @@ class KafkaSink:
         """Return the name of the sink that last wrote to any partition of the topic, if one did so recently."""
         reader = self._make_consumer("read_committed")
         oldest, end = self._call_broker(reader.offset_range, partition)
-        found = [*self._scan_headers(reader, partition, max(oldest, end - _FIRST_STEP), end)]
-        return found[-1][_PRODUCER].decode() if found else None
+        all_headers = [*self._scan_headers(reader, partition, max(oldest, end - _FIRST_STEP), end)]
+        return all_headers[-1][_PRODUCER].decode() if all_headers else None
 
     def append(self, records: pa.RecordBatch, sequence: int) -> int:
         """Append records exactly once. Return how many were dropped as oversized or invalid."""
@@ -134,15 +140,18 @@ class KafkaSink:
             self._poll_pending_transactions()
         if sequence <= self.last_sequence:
             return 0
+
         values = dict(enumerate(map(msgspec.json.encode, unpack_columns(records).to_pylist())))
         count = len(values)
         while bad := self._write_missing_records(values, sequence, count):
+            # The broker rejects whole batches, so find the bad records by sending them one by one.
             if self._rejected and not self._sends_singly:
                 self._sends_singly = True
             else:
-                values = {place: value for place, value in values.items() if place not in bad}
+                values = {index: value for index, value in values.items() if index not in bad}
             self._producer.purge()
             self.take_over()
+
         self._newest = _Append(sequence, count, range(count), self.mark)
         if dropped := count - len(values):
             self.too_large += dropped
@@ -159,35 +168,27 @@ class KafkaSink:
         self, values: Mapping[int, bytes], sequence: int, count: int
     ) -> set[int]:
         """Send an append's missing records. If any are rejected, return their indices and do not commit."""
-        written = self._newest.places if sequence == self._newest.sequence else set()
-        bad = set()
         self._rejected = {}
         clock = SystemClock()
-        failure = None
         until_s = clock.monotonic_s() + self._timeout_s
+
         try:
-            for place, value in values.items():
-                if place not in written:
-                    try:
-                        self._produce(value, _Number.pack(sequence, place, count))
-                    except self._kafka.KafkaException as error:
-                        if not is_bad_record(error.args[0]):
-                            failure = error.args[0]
-                            break
-                        bad.add(place)
+            bad, failure = self._enqueue_missing_records(values, sequence, count)
             # A delivery error ends the transaction. The client sends nothing more, and later errors only follow from it.
             while self._producer.flush(_POLL_S) and not (self._in_transaction and self._rejected):
                 if clock.monotonic_s() >= until_s:
                     raise self._reset_after_failure(
                         f"timed out after {self._timeout_s:g} s; check the broker, or raise transaction.timeout.ms"
                     )
+
             failure = next(iter(self._rejected.values()), failure)
             if failure is not None and not is_bad_record(failure):
                 raise self._reset_after_failure(failure.str())
             if self._rejected and self._invalid_in_a_row >= _MOST_INVALID:
                 reason = "every record is invalid; turn off the topic's compaction or validation"
                 raise self._reset_after_failure(reason)
-            bad |= {place for place, error in self._rejected.items() if is_bad_record(error)}
+
+            bad |= {index for index, error in self._rejected.items() if is_bad_record(error)}
             if self._in_transaction and not bad:
                 self._producer.commit_transaction(-1)  # waits for the transaction's remaining time
                 self._in_transaction = False
@@ -197,6 +198,26 @@ class KafkaSink:
             reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
             raise self._reset_after_failure(reason) from error
         return bad
+
+    def _enqueue_missing_records(
+        self, values: Mapping[int, bytes], sequence: int, count: int
+    ) -> tuple[set[int], Any]:
+        """Hand the records that the topic lacks to the client.
+
+        Returns the indices of the records that the client rejected, and the KafkaError that stopped it, or None.
+        """
+        written = self._newest.places if sequence == self._newest.sequence else ()
+        bad: set[int] = set()
+        for index, value in values.items():
+            if index in written:
+                continue
+            try:
+                self._produce(value, _Number.pack(sequence, index, count))
+            except self._kafka.KafkaException as error:
+                if not is_bad_record(error.args[0]):
+                    return bad, error.args[0]
+                bad.add(index)
+        return bad, None
 
     def _fatal_reason(self) -> str | None:
         """Return the text of the Kafka client's fatal error, if any, by trying to begin a transaction."""
@@ -216,25 +237,25 @@ class KafkaSink:
         if self._has_transactions and not self._in_transaction:
             self._producer.begin_transaction()
             self._in_transaction = True
-        place = _Number.unpack(number)[1]
-        marks = [(_MARK, self.mark)] if self.mark is not None and place == 0 else []
+        index = _Number.unpack(number)[1]
+        marks = [(_MARK, self.mark)] if self.mark is not None and index == 0 else []
         produce(
             self._producer,
             self._topic.topic,
             value,
             partition=self._partition,
             headers=[(_PRODUCER, self._name.encode()), (_NUMBER, number), *marks],
-            on_delivery=partial(self._on_delivery, place),
+            on_delivery=partial(self._on_delivery, index),
         )
 
-    def _on_delivery(self, place: int, error: Any, message: Any) -> None:
+    def _on_delivery(self, index: int, error: Any, message: Any) -> None:
         del message
         # A failed transaction may report its purged messages before their cause. It cannot commit in any case.
         purged = self._kafka.KafkaError._PURGE_QUEUE  # noqa: SLF001
         if error is None:
             self._invalid_in_a_row = 0
         elif not (self._in_transaction and error.code() == purged):
-            self._rejected[place] = error
+            self._rejected[index] = error
             if self._sends_singly and is_bad_record(error) and not is_too_large(error):
                 self._invalid_in_a_row += 1
 
@@ -245,11 +266,13 @@ class KafkaSink:
         settings |= self._topic.transaction_timeouts()
         if self._sends_singly:
             settings["batch.num.messages"] = 1
+
         self._in_transaction = False
         self._pending_producer = None
         try:
             named = {"transactional.id": self._transactional_id, **settings}
-            if (reason := self._init_transactions(named)) is None:
+            reason = self._init_transactions(named)
+            if reason is None:
                 self._has_transactions = True
             else:
                 self._disable_transactions(reason, settings)
@@ -278,6 +301,7 @@ class KafkaSink:
             }
             if self._has_transactions or not (is_timeout or is_rejected or self._allows_duplicates):
                 raise self._reset_after_failure(error.str()) from failure
+
             if is_timeout:
                 self._call_broker(self._producer.list_topics, self._topic.topic)
                 # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
@@ -332,6 +356,7 @@ class KafkaSink:
                 f"there is no partition {self._partition_label}; create the topic first"
             )
         oldest, end = self._call_broker(reader.offset_range, self._partition)
+
         sequence = 0
         count = 0
         places = set[int]()
@@ -343,45 +368,46 @@ class KafkaSink:
             for headers in self._scan_headers(reader, self._partition, begin, end):
                 if headers[_PRODUCER] != self._name.encode():
                     continue
-                number, place, of = _Number.unpack(headers[_NUMBER])
+                number, index, record_count = _Number.unpack(headers[_NUMBER])
                 if _MARK in headers:
                     marks[number] = headers[_MARK]
                 has_earlier |= sequence not in (0, number)
                 if number > sequence:
                     sequence = number
-                    count = of
+                    count = record_count
                     places = set()
                 if number == sequence:
-                    places.add(place)
+                    places.add(index)
             if has_earlier or (sequence and len(places) == count):
                 return _Append(sequence, count, places, marks.get(sequence))
             end = begin
             step = step * 2
+
         if places and self._call_broker(reader.offset_range, self._partition)[0] > 0:
             # Retention has deleted the start of the append.
             places.update(range(min(places)))
         return _Append(sequence, count, places, marks.get(sequence))
 
     def _scan_headers(
-        self, reader: TopicConsumer, partition: int, at: int, end: int
+        self, reader: TopicConsumer, partition: int, offset: int, end: int
     ) -> Iterator[Mapping[str, bytes]]:
         """Yield the headers of the messages that sinks wrote to a partition, from offset `at` to `end`."""
-        reader.open(partition, at)
+        reader.open(partition, offset)
         clock = SystemClock()
-        heard_s = clock.monotonic_s()
-        while at < end and not reader.is_at_end(partition):
+        last_message_s = clock.monotonic_s()
+        while offset < end and not reader.is_at_end(partition):
             for message in reader.take(partition):
-                at = (message.offset() or 0) + 1
-                heard_s = clock.monotonic_s()
+                offset = (message.offset() or 0) + 1
+                last_message_s = clock.monotonic_s()
                 headers: Any = dict(message.headers() or ())
                 if _PRODUCER in headers:
                     yield headers
             if reader.is_offset_out_of_range(partition):
                 # Retention deletes messages while they are read.
                 oldest, _ = self._call_broker(reader.offset_range, partition)
-                at = max(oldest, at)
-                reader.open(partition, at)
-            if clock.monotonic_s() > heard_s + _CALL_TIMEOUT_S:
+                offset = max(oldest, offset)
+                reader.open(partition, offset)
+            if clock.monotonic_s() > last_message_s + _CALL_TIMEOUT_S:
                 raise SinkError(
                     f"{self._topic.topic}/{partition} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
                 )
@@ -391,9 +417,9 @@ class KafkaSink:
         settings = {**self._topic.settings, "isolation.level": isolation}
         return TopicConsumer(replace(self._topic, settings=settings))
 
-    def _call_broker(self, ask: Callable[..., Any], *about: Any) -> Any:
+    def _call_broker(self, method: Callable[..., Any], *arguments: Any) -> Any:
         try:
-            return ask(*about, _CALL_TIMEOUT_S)
+            return method(*arguments, _CALL_TIMEOUT_S)
         except self._kafka.KafkaException as error:
             raise SinkError(
                 f"no broker responds at {self._topic.servers}: {error.args[0].str()}"

@@ -55,7 +55,9 @@ _AGAIN_S = 0.1
 # How often to confirm with the broker that a partition is still idle.
 _VOUCH_EVERY_S = 0.25
 _OFFSET = methodcaller("offset")
-_ANOTHER = "the topic was deleted and recreated with the same name. Rename the job or the topic"
+_TOPIC_RECREATED = (
+    "the topic was deleted and recreated with the same name. Rename the job or the topic"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,13 +119,13 @@ class KafkaTopicSource(Source):
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         for partition in known:
-            found = _PARTITION.fullmatch(partition)
+            match = _PARTITION.fullmatch(partition)
             if (
-                found
-                and found["topic"] == self._topic.topic
-                and int(found["number"]) in self._names
+                match
+                and match["topic"] == self._topic.topic
+                and int(match["number"]) in self._names
             ):
-                self._names[int(found["number"])] = partition
+                self._names[int(match["number"])] = partition
         return []
 
     def keep_starts(self, names: Collection[str]) -> None:
@@ -193,17 +195,18 @@ class KafkaTopicSource(Source):
         )
 
     def _discover_columns(self, wanted: Sequence[str]) -> list[str]:
-        found: dict[str, None] = {}
+        columns: dict[str, None] = {}
         for partition in self.partitions():
             for chunk in self.preview(partition):
-                found |= dict.fromkeys(nested_column_names(chunk.columns, wanted))
+                columns |= dict.fromkeys(nested_column_names(chunk.columns, wanted))
+
         payload = self._payload
-        if not found or not isinstance(payload, SchemaPayload):
-            return list(found)
+        if not columns or not isinstance(payload, SchemaPayload):
+            return list(columns)
         for partition in self.partitions():
-            if any(name not in found and not payload.has_column(name) for name in wanted):
-                found |= dict.fromkeys(self._newest_columns(partition, wanted))
-        return list(found | dict.fromkeys(filter(payload.has_column, wanted)))
+            if any(name not in columns and not payload.has_column(name) for name in wanted):
+                columns |= dict.fromkeys(self._newest_columns(partition, wanted))
+        return list(columns | dict.fromkeys(filter(payload.has_column, wanted)))
 
     def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
         number, first = self._parse_partition_name(partition)
@@ -220,8 +223,9 @@ class KafkaTopicSource(Source):
         if self._schemas is None:
             yield from self._payload.chunks(partition, first, begin, messages)
             return
-        attention = Stopwatch(self._clock)
-        heard_s = 0.0
+
+        stopwatch = Stopwatch(self._clock)
+        last_message_s = 0.0
         try:
             while True:
                 try:
@@ -229,18 +233,20 @@ class KafkaTopicSource(Source):
                         self._held_partitions.discard(partition)
                         begin = chunk.span.end
                         yield chunk
-                        heard_s = attention.elapsed_s()
+                        last_message_s = stopwatch.elapsed_s()
                 except RegistryError as error:
                     is_over = (
-                        not error.is_transient or attention.elapsed_s() > heard_s + _MOST_SILENT_S
+                        not error.is_transient
+                        or stopwatch.elapsed_s() > last_message_s + _MOST_SILENT_S
                     )
                     if is_over and not self._view.follow:
                         raise SourceError(partition, begin, error.reason) from None
                     self._schemas.log_registry_wait()
+
                 messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
                 if not messages:
                     return
-                attention.elapsed_s()
+                stopwatch.elapsed_s()  # the stopwatch takes a long gap between calls for a pause
                 self._held_partitions.add(partition)
                 if self._view.follow:
                     yield idle_marker_chunk(partition, begin, is_silent=True)
@@ -250,32 +256,35 @@ class KafkaTopicSource(Source):
             self._held_partitions.discard(partition)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """Yield a partition's chunks. Record `begin` is in the message at Kafka offset first + begin // stride."""
         number, first = self._parse_partition_name(partition)
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)
-        attention = Stopwatch(self._clock)
-        heard_s = again_s = vouched_s = 0.0
+        stopwatch = Stopwatch(self._clock)
+        last_message_s = retry_at_s = confirm_at_s = 0.0
+
         try:
             while True:
                 messages = self._consumer.take(number, opened)
-                now_s = attention.elapsed_s()
-                if self._identity is not None and self._identity.is_another:
-                    raise OffsetsReusedError(partition, begin, _ANOTHER)
+                now_s = stopwatch.elapsed_s()
+                self._require_same_topic(partition, begin)
+
                 if messages:
                     for chunk in self._decode_chunks(partition, first, begin, messages):
                         begin = chunk.span.end
                         yield chunk
-                    heard_s = attention.elapsed_s()
+                    last_message_s = stopwatch.elapsed_s()
                 elif opened.is_replaced:
                     # Another worker of this process opened the partition, as happens during a handover. Reopen it.
                     _sleep(_AGAIN_S)
                     opened = self._consumer.open(number, first + begin // stride)
-                elif opened.is_gone and not opened.messages:
-                    if now_s >= again_s:
-                        again_s = now_s + _AGAIN_S
+                elif opened.is_out_of_range:
+                    # The broker no longer has the next offset.
+                    if now_s >= retry_at_s:
+                        retry_at_s = now_s + _AGAIN_S
                         offset = first + begin // stride
                         oldest = self._resume_offset(
-                            partition, offset, now_s - heard_s, opened.cut_off_at
+                            partition, offset, now_s - last_message_s, opened.cut_off_at
                         )
                         end = (oldest - first) * stride
                         yield from chunks_for_lost_range(
@@ -288,31 +297,38 @@ class KafkaTopicSource(Source):
                     # in the offsets would look like lost messages.
                     yield from chunks_for_lost_range(partition, begin, end, self._payload.columns)
                     begin = end
-                elif not self._view.follow and opened.is_at_end and not opened.messages:
+                elif not self._view.follow and opened.is_drained:
                     return
+
                 if self._identity is not None:
                     self._identity.check_topic_id()
                 if messages:
                     continue
                 if self._view.follow:
-                    is_at_end = opened.is_at_end and not opened.messages
+                    is_at_end = opened.is_drained
                     if self._view.vouch and is_at_end:
-                        is_at_end = now_s >= vouched_s and self._consumer.is_still_at_end(
-                            number, _POLL_S
-                        )
+                        is_due = now_s >= confirm_at_s
+                        is_at_end = is_due and self._consumer.is_still_at_end(number, _POLL_S)
                         if is_at_end:
-                            vouched_s = now_s + _VOUCH_EVERY_S
+                            confirm_at_s = now_s + _VOUCH_EVERY_S
                     yield idle_marker_chunk(partition, begin, is_silent=not is_at_end)
-                elif now_s > heard_s + _MOST_SILENT_S:
-                    fault = self._consumer.fault(number)
-                    reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
-                    raise SourceError(
-                        partition, begin, f"the broker stopped responding{reason}", is_outage=True
-                    )
+                elif now_s > last_message_s + _MOST_SILENT_S:
+                    raise self._outage_error(partition, number, begin)
                 else:
                     self._consumer.wait(_AGAIN_S)
         finally:
             self._consumer.close(number, opened)
+
+    def _require_same_topic(self, partition: str, begin: int) -> None:
+        if self._identity is not None and self._identity.is_another:
+            raise OffsetsReusedError(partition, begin, _TOPIC_RECREATED)
+
+    def _outage_error(self, partition: str, number: int, begin: int) -> SourceError:
+        fault = self._consumer.fault(number)
+        reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
+        return SourceError(
+            partition, begin, f"the broker stopped responding{reason}", is_outage=True
+        )
 
     def _resume_offset(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
@@ -328,6 +344,7 @@ class KafkaTopicSource(Source):
         elif offset > end and silent_s > _SETTLED_S:
             is_same = self._identity is not None and self._identity.is_known
             self._handle_truncation(partition, offset, end, is_same=is_same)
+
         lost = oldest - offset
         if lost <= 0:
             return offset
@@ -355,6 +372,7 @@ class KafkaTopicSource(Source):
                 f"the topic ends before this offset, at {end}: it was recreated with the same name, or "
                 "has lost its newest messages. Rename the job or the topic",
             )
+
         lost = (
             f"the newest {offset - end:,} messages that were read are gone from the topic, which can "
             "happen if a lagging broker becomes the leader; the same number of new messages reuse "
@@ -388,9 +406,11 @@ class KafkaTopicSource(Source):
                 raise SourceError(
                     self._topic.topic, 0, f"there is no such topic at {self._topic.servers}"
                 )
+
             for number in self._select_partitions(numbers):
                 if number not in self._names:
-                    first = self._offset_bounds(number)[0 if begin == "beginning" else 1]
+                    oldest, end = self._offset_bounds(number)
+                    first = oldest if begin == "beginning" else end
                     suffix = f"+{first}" if first else ""
                     self._names[number] = f"{self._topic.topic}/{number}{suffix}"
 
@@ -409,12 +429,12 @@ class KafkaTopicSource(Source):
             ) from error
 
     def _parse_partition_name(self, partition: str) -> tuple[int, int]:
-        found = _PARTITION.fullmatch(partition)
-        if found is None:
+        match = _PARTITION.fullmatch(partition)
+        if match is None:
             raise SourceError(
                 partition, 0, "this is not a valid Kafka partition name; expected TOPIC/NUMBER"
             )
-        return int(found["number"]), int(found["first"] or 0)
+        return int(match["number"]), int(match["first"] or 0)
 
 
 def _sleep(seconds: float) -> None:

@@ -76,6 +76,7 @@ class ActiveSegment:
         draft = segment.path.with_suffix(NEW_SUFFIX)
         start = encode_segment_header(identity, producers, offset, now_us)
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+
         try:
             crash_point("segment.write")
             _pwrite_all(fd, start, 0)
@@ -107,20 +108,21 @@ class ActiveSegment:
 
     def _append_frames(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
         frames: list[bytes] = []
-        at = self.position
-        entry = b""
+        position = self.position
+        index_entry = b""
         for records, notes in parts:
             schema_at = self._schema_position(records.schema)
             if schema_at is None:
-                schema_at = at
-                self._schemas[records.schema] = at
+                schema_at = position
+                self._schemas[records.schema] = position
                 body = encode_schema(records.schema)
                 frames.append(self._make_frame(FrameKind.SCHEMA, offset, now_us, body=body))
-                at += len(frames[-1])
+                position += len(frames[-1])
             self._latest_schema = (records.schema, schema_at)
-            if not entry and at - self._indexed_at >= INDEXED_BYTES:
-                entry = encode_index_entry(offset, at)
-                self._indexed_at = at
+
+            if not index_entry and position - self._indexed_at >= INDEXED_BYTES:
+                index_entry = encode_index_entry(offset, position)
+                self._indexed_at = position
             frame = self._make_frame(
                 FrameKind.RECORDS,
                 offset,
@@ -131,14 +133,15 @@ class ActiveSegment:
                 body=encode_records(records),
             )
             frames.append(frame)
-            at += len(frame)
+            position += len(frame)
             offset += records.num_rows
+
         _pwrite_all(self._fd, b"".join(frames), self.position)
-        self.position = at
-        if entry:
+        self.position = position
+        if index_entry:
             # The index is only a hint. Readers cope if it is missing or wrong.
             with suppress(OSError):
-                _pwrite_all(self._index_fd, entry, os.fstat(self._index_fd).st_size)
+                _pwrite_all(self._index_fd, index_entry, os.fstat(self._index_fd).st_size)
         return offset
 
     def _schema_position(self, schema: pa.Schema) -> int | None:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 MAGIC = b"TLog"
-_UNCOMPRESSED, VERSION = 1, 2
+_UNCOMPRESSED = 1
+VERSION = 2
 _SIZES = struct.Struct("<II")
 # A smaller body saves too little to be worth compressing.
 _LEAST_COMPRESSED_BYTES = 512
@@ -39,7 +40,8 @@ ALIGNMENT = 8
 MOST_FRAME_BYTES = 1 << 30
 # Small frames are read in blocks. A large frame is read alone with the next header, because most of a block's
 # last frame would be read twice.
-_BLOCK_BYTES, _SMALL_BYTES = 1 << 20, 64 << 10
+_BLOCK_BYTES = 1 << 20
+_SMALL_BYTES = 64 << 10
 
 
 class FrameKind(IntEnum):
@@ -102,6 +104,7 @@ def encode_frame(
         if _SIZES.size + len(packed) < len(body):
             version = VERSION
             body = _SIZES.pack(len(body), len(packed)) + packed
+
     content = [note, bytes(-len(note) % ALIGNMENT), body, bytes(-len(body) % ALIGNMENT)]
     header = _HEADER.pack(
         MAGIC,
@@ -116,6 +119,7 @@ def encode_frame(
         written_us,
         schema_at,
     )
+
     checksum = xxhash.xxh3_64(seed=xxhash.xxh3_64_intdigest(header))
     for part in content:
         checksum.update(part)
@@ -131,6 +135,7 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
     begin = position
     ahead = _BLOCK_BYTES
     while position < limit:
+        # Make sure that `block`, which starts at `begin`, has the header, and then the whole frame.
         wanted = HEADER_BYTES
         for _ in range(2):
             if position + wanted > begin + len(block):
@@ -140,6 +145,7 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
             if position + wanted > begin + len(block):
                 raise CorruptSegmentError(file, position, "the file ends in the middle of a frame")
             wanted = _frame_size(block, position - begin, file, position)
+
         frame = _decode_frame(block[position - begin : position - begin + wanted], file, position)
         ahead = _BLOCK_BYTES if frame.size < _SMALL_BYTES else HEADER_BYTES
         yield frame
@@ -149,19 +155,19 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
 def next_valid_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
     """Return the first valid frame after a corrupt one at `position`, or None."""
     data = bytes(_pread_exactly(fd, position, limit - position))
-    at = data.find(MAGIC, 1)
-    while at >= 0:
-        if (position + at) % ALIGNMENT == 0:
+    index = data.find(MAGIC, 1)
+    while index >= 0:
+        if (position + index) % ALIGNMENT == 0:
             try:
-                return next(read_frames(fd, file, position + at, limit), None)
+                return next(read_frames(fd, file, position + index, limit), None)
             except CorruptSegmentError:
                 pass  # a chance match of the magic bytes, or another corrupt frame
-        at = data.find(MAGIC, at + 1)
+        index = data.find(MAGIC, index + 1)
     return None
 
 
-def _frame_size(block: memoryview, at: int, file: str, position: int) -> int:
-    magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, at)
+def _frame_size(block: memoryview, index: int, file: str, position: int) -> int:
+    magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, index)
     if magic != MAGIC:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
     if version > VERSION:
@@ -181,9 +187,11 @@ def _decode_frame(data: memoryview, file: str, position: int) -> Frame:
     (checksum,) = _CHECKSUM.unpack_from(data, _HEADER.size)
     if _checksum(header, content) != checksum:
         raise CorruptSegmentError(file, position, "the checksum is wrong")
+
     _, version, kind, _, records, note_bytes, size, *places = _HEADER.unpack(header)
     offset, durable, written_us, schema_at = places
-    body_at = note_bytes + -note_bytes % ALIGNMENT
+    padding = -note_bytes % ALIGNMENT
+    body_at = note_bytes + padding
     return Frame(
         kind,
         position,

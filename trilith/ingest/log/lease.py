@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 _NAME = "writer.lock"
 # Another process may briefly hold the lock to create an empty log.
-_ATTEMPTS, _PAUSE_S = 20, 0.01
+_ATTEMPTS = 20
+_PAUSE_S = 0.01
 
 
 class LogLease:

@@ -56,9 +56,9 @@ class LogReader:
                 self._watermark_file = WatermarkFile(self.folder)
             except FileNotFoundError:  # only the segments were copied
                 return self._last_watermark
-        found = self._watermark_file.read()
-        if found is not None and found.end >= self._last_watermark.end:
-            self._last_watermark = found
+        latest = self._watermark_file.read()
+        if latest is not None and latest.end >= self._last_watermark.end:
+            self._last_watermark = latest
         return self._last_watermark
 
     def writer_heartbeat(self) -> tuple[int, int]:
@@ -76,6 +76,7 @@ class LogReader:
         newest = self._require_segments()[-1]
         if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
             return mark
+
         with WriterExclusionLock(self.folder) as lock:
             if not lock.is_held:
                 return self.watermark()
@@ -90,10 +91,10 @@ class LogReader:
         return self._last_watermark
 
     def _require_segments(self) -> list[Segment]:
-        found = list_segments(self.folder)
-        if not found:
+        segments = list_segments(self.folder)
+        if not segments:
             raise FileNotFoundError(f"{self.folder} holds no log")
-        return found
+        return segments
 
     def schemas(self) -> list[pa.Schema]:
         """Return the schemas of the newest non-empty segment. Raises CorruptSegmentError or OSError."""
@@ -104,13 +105,13 @@ class LogReader:
             with _open_segment(segment) as file:
                 # Beyond the end, the writer may be in the middle of a frame.
                 limit = end.position if segment.first == end.segment else file.size()
-                found = [
+                schemas = [
                     decode_schema(frame.body)
                     for frame in file.frames(0, limit)
                     if frame.kind == FrameKind.SCHEMA
                 ]
-            if found:
-                return found
+            if schemas:
+                return schemas
         return []
 
 
@@ -140,6 +141,7 @@ class LogCursor:
             yield from self._read_from_segment(
                 file, end.position if is_newest else file.size(), max(1, most_rows)
             )
+
             if self.offset < end.end:
                 first = self._log.first_offset
                 if first > self.offset:
@@ -160,6 +162,7 @@ class LogCursor:
         schema_at = 0
         failure = None
         held_bytes = 0
+
         try:
             for frame in file.frames(self._position, limit):
                 if frame.kind == FrameKind.RECORDS and frame.end_offset > self.offset:
@@ -169,7 +172,10 @@ class LogCursor:
                     )
                     if held and (is_other or is_full):
                         yield begin, _combine_batches(held)
-                        held, held_bytes, begin = [], 0, self.offset
+                        held = []
+                        held_bytes = 0
+                        begin = self.offset
+
                     schema_at = frame.schema_at
                     held.append(self._next_records(file, frame))
                     held_bytes += held[-1].get_total_buffer_size()
@@ -179,6 +185,7 @@ class LogCursor:
                 self.offset = max(self.offset, frame.end_offset)
         except (CorruptSegmentError, OSError) as error:
             failure = error
+
         if held:
             yield begin, _combine_batches(held)
         if failure is not None:
@@ -209,8 +216,10 @@ class LogCursor:
             ):
                 last = frame.position + frame.size - 1
                 frame = next_valid_frame(file.fd, str(file.segment.path), last, file.size())
+
             if frame is not None:
-                self._position, self.offset = frame.position, max(frame.offset, self.offset)
+                self._position = frame.position
+                self.offset = max(frame.offset, self.offset)
                 return self.offset - before
             self.offset = max(self.offset, self._next_segment(file.segment) or self.offset)
         self.close()
@@ -228,6 +237,7 @@ class LogCursor:
         if not holding:
             first = known[0].first if known else self.offset
             raise RecordsGoneError(str(self._log.folder), self.offset, first)
+
         file = self._file = _open_segment(holding[-1])
         offset, self._position = find_indexed_position(holding[-1], self.offset)
         if self._position and not file.has_record_at(offset, self._position):
@@ -267,14 +277,14 @@ class _SegmentFile(CloseOnExit):
     def decode_records(self, frame: Frame) -> pa.RecordBatch:
         schema = self._schemas.get(frame.schema_at)
         if schema is None:
-            found = next(self.frames(frame.schema_at, frame.position), None)
-            if found is None or found.kind != FrameKind.SCHEMA:
+            schema_frame = next(self.frames(frame.schema_at, frame.position), None)
+            if schema_frame is None or schema_frame.kind != FrameKind.SCHEMA:
                 raise CorruptSegmentError(
                     str(self.segment.path),
                     frame.schema_at,
                     "the Arrow schema that later records refer to is missing",
                 )
-            schema = self._schemas[frame.schema_at] = decode_schema(found.body)
+            schema = self._schemas[frame.schema_at] = decode_schema(schema_frame.body)
         return decode_records(frame.body, schema)
 
     def can_read(self, frame: Frame) -> bool:

@@ -31,6 +31,7 @@ def to_storage_format(records: pa.RecordBatch) -> pa.RecordBatch:
     if len(set(names)) < len(names):
         twice = next(name for name in names if names.count(name) > 1)
         raise RecordsError(f"two columns are called {twice!r}; rename one")
+
     columns = []
     for name, column in zip(names, records.columns, strict=True):
         try:
@@ -86,6 +87,7 @@ def cast_null_columns(records: pa.RecordBatch, like: pa.Schema) -> pa.RecordBatc
     kinds: Mapping[str, pa.DataType] = {field.name: field.type for field in like}
     if records.schema.names != like.names:
         return None
+
     columns: list[Any] = []
     for field, column in zip(records.schema, records.columns, strict=True):
         if field.type == kinds[field.name]:

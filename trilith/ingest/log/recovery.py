@@ -53,10 +53,11 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
     tail = Tail(segment.first)
     file = str(segment.path)
     durable = mark.position if mark is not None and mark.segment == segment.first else 0
-    at = 0
-    while at < size:
+
+    position = 0
+    while position < size:
         try:
-            for frame in read_frames(fd, file, at, size):
+            for frame in read_frames(fd, file, position, size):
                 _apply_frame(tail, frame)
             break
         except NewerSegmentError:
@@ -64,24 +65,27 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
         except CorruptSegmentError as error:
             if tail.position == 0:
                 raise
-            at = error.position
-            if at >= durable and not _was_durable(fd, file, at, size):
+            position = error.position
+            if position >= durable and not _was_durable(fd, file, position, size):
                 break
-            following = next_valid_frame(fd, file, at, size)
+
+            following = next_valid_frame(fd, file, position, size)
             before = tail.end
             tail.is_damaged = True
             if following is None:
                 # With no later frame, only the watermark shows that it was durable.
-                at = tail.position = size
+                position = tail.position = size
                 tail.end = tail.end if mark is None else mark.end
             else:
-                at, tail.end = following.position, following.offset
+                position = following.position
+                tail.end = following.offset
             logger.error(  # noqa: TRY400  # the error says it all
                 "%s; %d records from offset %d are lost unless you restore the file from a backup",
                 error,
                 tail.end - before,
                 before,
             )
+
     if not tail.identity:
         raise CorruptSegmentError(file, 0, "the segment header is missing")
     return tail

@@ -53,16 +53,16 @@ def removable_segments(
     full: Sequence[FullSegment], active_bytes: int, retention: Retention, needed: int, now_us: int
 ) -> list[FullSegment]:
     """Return the oldest segments that exceed a retention limit and hold only offsets below `needed`."""
-    found = []
+    removable = []
     size = active_bytes + sum(segment.size for segment in full)
     for segment in full:
         is_old = retention.age_s is not None and now_us - segment.newest_us > retention.age_s * 1e6
-        is_beyond = retention.size_bytes is not None and size > retention.size_bytes
-        if segment.end > needed or not (is_old or is_beyond):
+        is_too_large = retention.size_bytes is not None and size > retention.size_bytes
+        if segment.end > needed or not (is_old or is_too_large):
             break
-        found.append(segment)
+        removable.append(segment)
         size -= segment.size
-    return found
+    return removable
 
 
 def commit_offset(folder: Path, consumer: str, offset: int) -> None:
@@ -81,10 +81,13 @@ def commit_offset(folder: Path, consumer: str, offset: int) -> None:
 
 def committed_offsets(folder: Path) -> Mapping[str, int]:
     """Return each consumer's committed offset, or 0 if its file is invalid. Raises OSError."""
-    found = {}
     consumers = folder / _FOLDER
-    for path in sorted(consumers.iterdir()) if consumers.is_dir() else ():
+    if not consumers.is_dir():
+        return {}
+
+    offsets = {}
+    for path in sorted(consumers.iterdir()):
         if not path.name.startswith("."):
             text = path.read_text(errors="replace")
-            found[path.name] = int(text) if text.isdecimal() else 0
-    return found
+            offsets[path.name] = int(text) if text.isdecimal() else 0
+    return offsets

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
     from trilith.ingest.log.frame import Frame
 
-SUFFIX, INDEX_SUFFIX, NEW_SUFFIX = ".log", ".index", ".new"
+SUFFIX = ".log"
+INDEX_SUFFIX = ".index"
+NEW_SUFFIX = ".new"
 _DIGITS = 20
 DRAFTS = "[0-9]" * _DIGITS + NEW_SUFFIX
 _ENTRY = np.dtype("<u8")

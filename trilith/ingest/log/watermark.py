@@ -22,7 +22,8 @@ NAME = "high-watermark"
 _FIELDS = struct.Struct("<QQQ")
 _CHECKSUM = struct.Struct("<Q")
 # The writer's heartbeat follows the watermark, as its process ID and a counter.
-_LIFE, _LIFE_AT = struct.Struct("<II"), _FIELDS.size + _CHECKSUM.size
+_LIFE = struct.Struct("<II")
+_LIFE_AT = _FIELDS.size + _CHECKSUM.size
 # A read may overlap with the writer's update of these 32 bytes.
 _ATTEMPTS = 100
 

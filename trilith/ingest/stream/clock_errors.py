@@ -18,17 +18,21 @@ if TYPE_CHECKING:
 LEAST_JUMP_US = 15 * 60 * 1_000_000
 BELIEVED = -1
 # A verdict depends on no record further than these before or after the start of its run.
-_LOOK_BACK, _LOOK_AHEAD = 768, 512
+_LOOK_BACK = 768
+_LOOK_AHEAD = 512
 _LONGEST_RUN = 128
 # A run is judged only among this many other records, and only if it is a small part of them.
-LEAST_NEIGHBOURS, _RARITY = 32, 8
+LEAST_NEIGHBOURS = 32
+_RARITY = 8
 # The median of this many records is the time of the log at one place.
 _LEVEL = 9
 # A jump is this many times as large as three quarters of the steps around it.
-_UNUSUAL, _STEPS_AROUND = 8, 32
+_UNUSUAL = 8
+_STEPS_AROUND = 32
 # At the end of a log, a gap is trusted once more than this many event times follow it.
 _LONGEST_TAIL = 4
-_MINUTE_US, _DAY_US = 60_000_000, 86_400_000_000
+_MINUTE_US = 60_000_000
+_DAY_US = 86_400_000_000
 
 
 def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
@@ -39,16 +43,19 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     """
     corrected = np.full(len(times), BELIEVED)
     for begin in _find_time_jumps(offsets, times, jump_us).tolist():
-        at = int(offsets[begin])
-        first, last = np.searchsorted(offsets, (at - _LOOK_BACK, at + _LOOK_AHEAD)).tolist()
+        offset = int(offsets[begin])
+        first, last = np.searchsorted(offsets, (offset - _LOOK_BACK, offset + _LOOK_AHEAD)).tolist()
         before = times[first:begin]
         after = times[begin:last]
+
+        # A run of wrong times ends when the time falls back, or with the log.
         falls = np.flatnonzero(np.diff(after[: _LONGEST_RUN + 1]) < -jump_us)
         if len(falls):
             length = _clock_error_length(before, after, int(falls[0]) + 1, jump_us)
         else:
             length = len(after) if _is_clock_error_at_end(before, after, jump_us, now_us) else 0
-        if length and offsets[begin + length - 1] - at < _LONGEST_RUN:
+
+        if length and offsets[begin + length - 1] - offset < _LONGEST_RUN:
             nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
             # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
             usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
@@ -77,25 +84,29 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     sizes = np.abs(steps)
     if sizes.max(initial=0) <= jump_us:
         return np.empty(0, np.int64)
+
     begins = np.flatnonzero((steps > jump_us) & (np.diff(offsets) <= _LOOK_BACK)) + 1
     heights = steps[begins - 1]
     if offsets[0] < _STEPS_AROUND:
         # The first record of a partition has no step before it, so its fall is the jump.
-        own = steps[: np.searchsorted(offsets, offsets[0] + _LONGEST_RUN, "right") - 1]
+        first_steps = steps[: np.searchsorted(offsets, offsets[0] + _LONGEST_RUN, "right") - 1]
         begins = np.append(0, begins)
-        heights = np.append(-own.min(initial=0), heights)
+        heights = np.append(-first_steps.min(initial=0), heights)
+
     # In most logs nothing falls back, and then only the last records are in doubt.
     lowest = np.minimum.accumulate(times[::-1])[::-1][begins]
     following = np.searchsorted(offsets, offsets[begins] + _LOOK_AHEAD) - begins
-    may_be = (times[begins] - lowest > jump_us) | (following <= _LONGEST_RUN)
-    begins = begins[may_be]
-    heights = heights[may_be]
+    is_suspect = (times[begins] - lowest > jump_us) | (following <= _LONGEST_RUN)
+    begins = begins[is_suspect]
+    heights = heights[is_suspect]
+
+    # Keep a jump only if at most a quarter of the nearby steps are comparable. Arrays are [jumps, steps].
     around = begins[:, None] + np.arange(-_STEPS_AROUND, _STEPS_AROUND)
     inside = np.clip(around, 0, len(steps) - 1)
     is_near = (around == inside) & (np.abs(offsets[inside] - offsets[begins, None]) < _LONGEST_RUN)
     similar = is_near & (sizes[inside] * _UNUSUAL > heights[:, None])
-    found: I64 = begins[(heights > jump_us) & (4 * similar.sum(axis=1) <= is_near.sum(axis=1))]
-    return found
+    unusual: I64 = begins[(heights > jump_us) & (4 * similar.sum(axis=1) <= is_near.sum(axis=1))]
+    return unusual
 
 
 def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> int:
@@ -107,11 +118,13 @@ def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> i
         level = max(_median(before[-_LEVEL:]), _median(before))
         if resumed < level - jump_us:
             return 0  # another log begins here, as in a file that is sorted by user
+
     is_ahead = after > max(level, resumed) + jump_us
     length = int(np.argmin(is_ahead))
     neighbours = len(before) + len(after) - length
     is_rare = neighbours >= max(LEAST_NEIGHBOURS, _RARITY * length)
-    return length if is_rare and len(after) - length >= length - _LONGEST_TAIL else 0
+    is_followed_long_enough = len(after) - length >= length - _LONGEST_TAIL
+    return length if is_rare and is_followed_long_enough else 0
 
 
 def _is_clock_error_at_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
@@ -120,16 +133,18 @@ def _is_clock_error_at_end(before: I64, last: I64, jump_us: int, now_us: int) ->
         return False
     level = max(_median(before[-_LEVEL:]), _median(before))
     if level - jump_us <= now_us < last[0]:
-        return True
-    # The records of a slate share one event time.
+        return True  # the log jumps past the wall clock
+
+    # Count distinct times, because the records of a slate share one.
     distinct = 1 + np.count_nonzero(np.diff(before))
-    if (
-        len(before) < LEAST_NEIGHBOURS
-        or distinct < _LEVEL
-        or np.count_nonzero(np.diff(last)) >= _LONGEST_TAIL
-        or len(last) * distinct > _LONGEST_TAIL * len(before)
-    ):
+    if len(before) < LEAST_NEIGHBOURS or distinct < _LEVEL:
         return False
+    has_many_times = np.count_nonzero(np.diff(last)) >= _LONGEST_TAIL
+    fills_many_slates = len(last) * distinct > _LONGEST_TAIL * len(before)
+    if has_many_times or fills_many_slates:
+        return False
+
+    # The jump is wrong if it is over twice the longest pause in the log's running median.
     levels = np.partition(sliding_window_view(before, _LEVEL), _LEVEL // 2)[:, _LEVEL // 2]
     longest_pause = int(np.diff(levels).max())
     return bool(last[0] - max(level, before[-1]) > max(jump_us, 2 * longest_pause))

@@ -50,15 +50,19 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
 
-    # A chunk, and int64[3, n] with each row's offset, event time and delay group. Rows in one group are written equally
+    # A chunk and its stamps: int64[3, n] with each row's offset, event time and delay group. Rows in one group are written equally
     # long after their event time: 0 is for undelayed rows, 1 for joined examples, and others for deferred labels.
     Read = tuple[EventChunk, I64]
 
+# Rows of an array of stamps.
+_OFFSETS = 0
+_TIMES = 1
 # The sort key (TimedChunk.keys) of the records that precede a partition's first valid event time.
 BEFORE_ALL = int(np.iinfo(np.int64).min)
 # Each group of _STEP records is compared with the median time of _WITNESSES records, sampled from the next 1,024. One
 # small sort thus detects a burst of up to about 500 wrong times. Records more than _REACH away have no influence.
-_STEP, _WITNESSES = 16, 64
+_STEP = 16
+_WITNESSES = 64
 _REACH = _STEP * (_WITNESSES + 1)
 # Near a partition's end, a time is compared with the median of at least this many other records. Earlier records are
 # used if too few follow. A jump forward in time is thus trusted once the partition has five records after the jump.
@@ -149,10 +153,8 @@ def iter_timed_chunks(
                 chunk, zeros[: len(chunk.offsets)], zeros if chunk.keys is None else chunk.keys
             )
         return
+
     reach = 0 if max_jump_us is None else _REACH
-    end = max(0, begin - reach)
-    behind = np.empty((3, 0), np.int64)
-    largest = BEFORE_ALL
     context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
     chunks = (
@@ -160,45 +162,75 @@ def iter_timed_chunks(
         for chunk in read_with_context(read, begin, reach)
     )
 
-    def are_times_consistent(held: Iterable[Read]) -> bool:
-        """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
-        parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
-        return max_jump_us is not None and _is_long_without_jumps(parts, max_jump_us)
-
-    for (chunk, marks), following in _with_lookahead(chunks, reach, are_times_consistent):
+    checker = _TimeChecker(max_jump_us, context)
+    end = max(0, begin - reach)
+    last_key = BEFORE_ALL
+    for (chunk, stamps), following in _with_lookahead(chunks, reach, checker.are_consistent):
         if chunk.is_idle_marker:
-            yield TimedChunk(chunk, marks[1], marks[1])
+            yield TimedChunk(chunk, stamps[_TIMES], stamps[_TIMES])
             continue
-        judged = marks[1]
-        if max_jump_us is not None:
-            if not are_times_consistent([(chunk, marks), *following]):
-                ahead = [later[:, :_REACH] for _, later in following]
-                around = np.concatenate([behind, marks, *ahead], axis=1)
-                judged = _flag_implausible_times(
-                    around, behind.shape[1], marks.shape[1], max_jump_us, context
-                )
-                is_live = any(later.is_idle_marker for later, _ in following)
-                if _has_stray_future_times(around, context, is_live=is_live):
-                    judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
-            behind = np.concatenate([behind, marks[:, -_REACH:]], axis=1)
-            behind = behind[:, behind[0].searchsorted(chunk.span.end - _REACH) :]
+        times = checker.check(chunk, stamps, following)
         end = chunk.span.end
-        if end <= max(begin, chunk.span.begin):
-            continue
-        keys = np.full(chunk.span.end - chunk.span.begin, largest)
-        rows = slice(None) if len(keys) == marks.shape[1] else marks[0] - chunk.span.begin
-        keys[rows] = judged
-        keys[keys < 0] = BEFORE_ALL
-        if chunk.keys is not None:  # add up to 1 ms, so that the ties of shuffled files interleave
-            keys[keys >= 0] += (chunk.keys[keys >= 0] * 1_000) >> KEY_BITS
-        # Records before `begin` must not affect the order of later ones.
-        keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
-        if keys[0] < largest or (keys[1:] < keys[:-1]).any():
-            keys = np.maximum.accumulate(np.maximum(keys, largest))
-        largest = int(keys[-1])
-        yield TimedChunk(chunk, judged, keys).slice_offsets(begin, None)
+        if end > max(begin, chunk.span.begin):
+            keys = _merge_keys(chunk, times, begin, last_key)
+            last_key = int(keys[-1])
+            yield TimedChunk(chunk, times, keys).slice_offsets(begin, None)
+
     if end < begin:
         next(read(begin), None)  # the partition ends before `begin`: let the source report that
+
+
+class _TimeChecker:
+    """Checks the times of a partition's chunks in order, and remembers the last _REACH records."""
+
+    def __init__(self, max_jump_us: int | None, context: TimeContext) -> None:
+        self._max_jump_us = max_jump_us
+        self._context = context
+        self._behind: I64 = np.empty((3, 0), np.int64)
+
+    def are_consistent(self, buffered: Iterable[Read]) -> bool:
+        """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
+        if self._max_jump_us is None:
+            return False
+        parts = [self._behind, *(stamps for _, stamps in buffered)]
+        return _is_long_without_jumps([part for part in parts if part.size], self._max_jump_us)
+
+    def check(self, chunk: EventChunk, stamps: I64, following: Sequence[Read]) -> I64:
+        """Return the next chunk's times, in which the implausible ones are negative."""
+        times: I64 = stamps[_TIMES]
+        if self._max_jump_us is None:
+            return times
+
+        if not self.are_consistent([(chunk, stamps), *following]):
+            ahead = [later[:, :_REACH] for _, later in following]
+            around = np.concatenate([self._behind, stamps, *ahead], axis=1)
+            times = _flag_implausible_times(
+                around, self._behind.shape[1], len(times), self._max_jump_us, self._context
+            )
+            is_live = any(later.is_idle_marker for later, _ in following)
+            if _has_stray_future_times(around, self._context, is_live=is_live):
+                times = np.where(times > self._context.now_us() + LEAST_JUMP_US, NO_TIME, times)
+
+        behind = np.concatenate([self._behind, stamps[:, -_REACH:]], axis=1)
+        self._behind = behind[:, behind[_OFFSETS].searchsorted(chunk.span.end - _REACH) :]
+        return times
+
+
+def _merge_keys(chunk: EventChunk, times: I64, begin: int, last_key: int) -> I64:
+    """Return a chunk's TimedChunk.keys. `last_key` is the key of the record before the chunk."""
+    span = chunk.span
+    keys = np.full(span.end - span.begin, last_key)
+    rows = slice(None) if len(keys) == len(times) else chunk.offsets - span.begin
+    keys[rows] = times
+    keys[keys < 0] = BEFORE_ALL
+    if chunk.keys is not None:  # add up to 1 ms, so that the ties of shuffled files interleave
+        keys[keys >= 0] += (chunk.keys[keys >= 0] * 1_000) >> KEY_BITS
+
+    # Records before `begin` must not affect the order of later ones.
+    keys[: max(0, begin - span.begin)] = BEFORE_ALL
+    if keys[0] < last_key or (keys[1:] < keys[:-1]).any():
+        keys = np.maximum.accumulate(np.maximum(keys, last_key))
+    return keys
 
 
 def _flag_implausible_times(
@@ -208,22 +240,26 @@ def _flag_implausible_times(
 
     around: The offsets, times and delay groups of these records and their neighbors, as in the type alias `Read`.
     """
-    own = slice(first, first + count)
-    offsets, times, has_waited = around
+    checked = slice(first, first + count)
+    offsets, times, delay_groups = around
     corrected = np.empty_like(times)
-    for rows in _joined_and_other_rows(has_waited):
+    for rows in _joined_and_other_rows(delay_groups):
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
+
     # Exclude the records of deferred labels, such as purchases, from the second check. They are written long after
     # their event time, so the ordinary records around them would seem too far ahead by comparison.
-    is_judged = has_waited <= 1
-    absurd = np.zeros(count, np.bool_)
-    absurd[is_judged[own]] = implausible_time_mask(
-        around[:2, is_judged], int(is_judged[:first].sum()), int(is_judged[own].sum()), max_jump_us
+    is_prompt = delay_groups <= 1
+    is_implausible = np.zeros(count, np.bool_)
+    is_implausible[is_prompt[checked]] = implausible_time_mask(
+        around[:2, is_prompt],
+        int(is_prompt[:first].sum()),
+        int(is_prompt[checked].sum()),
+        max_jump_us,
     )
-    believed = np.where(absurd, NO_TIME, times[own])
-    return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
+    believed = np.where(is_implausible, NO_TIME, times[checked])
+    return np.where(corrected[checked] == BELIEVED, believed, ~corrected[checked])
 
 
 def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool) -> bool:
@@ -248,60 +284,70 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     if count == 0:
         return np.zeros(0, np.bool_)
     offsets, times = around
-    own = slice(first, first + count)
-    steps = offsets[own] // _STEP
-    steps, ends = steps - steps[0], np.arange(steps[0] + 1, steps[-1] + 2) * _STEP
+    checked = slice(first, first + count)
+
+    # Each step of _STEP offsets shares its witnesses, which come from the records after the step.
+    steps = offsets[checked] // _STEP
+    ends = np.arange(steps[0] + 1, steps[-1] + 2) * _STEP
+    steps = steps - steps[0]
     begins = np.searchsorted(offsets, ends)
-    follow = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
-    is_near_end = (follow < _WITNESSES)[steps]
+    follower_counts = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
+    is_near_end = (follower_counts < _WITNESSES)[steps]
+
     # First find suspects cheaply: times far ahead of the smallest time that follows. Near the end, where few records
     # follow, use the smallest of all times.
-    lowest = np.minimum.accumulate(times[::-1])[::-1][own]
+    lowest = np.minimum.accumulate(times[::-1])[::-1][checked]
     lowest[is_near_end] = times.min()
-    absurd: Bool = times[own] - lowest > max_jump_us
-    judged = np.unique(steps[absurd & ~is_near_end])
-    if len(judged):
-        evenly = (follow[judged, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
-        later = times[begins[judged, None] + evenly]
-        latest = np.zeros(len(ends), np.int64)
-        latest[judged] = _latest_plausible_time(later, later, max_jump_us)
-        absurd &= is_near_end | (times[own] > latest[steps])
-    for place in (first + np.flatnonzero(absurd & is_near_end)).tolist():
-        begin, end = np.searchsorted(offsets, offsets[place] + np.array([-_REACH, _REACH + 1]))
-        later = times[place + 1 : end]
-        others = np.concatenate([times[begin:place], later])[-_WITNESSES:]
-        nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
-        absurd[place - first] = len(others) > 0 and (
-            times[place] > _latest_plausible_time(nearest, others, max_jump_us)
+    is_implausible: Bool = times[checked] - lowest > max_jump_us
+
+    # Compare the suspects with evenly spaced witnesses.
+    suspect_steps = np.unique(steps[is_implausible & ~is_near_end])
+    if len(suspect_steps):
+        evenly = (
+            (follower_counts[suspect_steps, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
         )
-    for place in (first + np.flatnonzero(absurd)).tolist():
-        begin, end = np.searchsorted(offsets, offsets[place] + np.array([1 - _REACH, _REACH]))
-        far = np.flatnonzero(np.abs(times[begin:end] - times[place]) > max_jump_us) + begin
-        right = np.searchsorted(far, place)
+        later = times[begins[suspect_steps, None] + evenly]
+        latest = np.zeros(len(ends), np.int64)
+        latest[suspect_steps] = _latest_plausible_time(later, later, max_jump_us)
+        is_implausible &= is_near_end | (times[checked] > latest[steps])
+
+    # Near the end, compare each suspect with its nearest records instead.
+    for index in (first + np.flatnonzero(is_implausible & is_near_end)).tolist():
+        begin, end = np.searchsorted(offsets, offsets[index] + np.array([-_REACH, _REACH + 1]))
+        later = times[index + 1 : end]
+        others = np.concatenate([times[begin:index], later])[-_WITNESSES:]
+        nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
+        is_implausible[index - first] = len(others) > 0 and (
+            times[index] > _latest_plausible_time(nearest, others, max_jump_us)
+        )
+
+    # Trust a time that belongs to a run of similar times over at least _REACH offsets.
+    for index in (first + np.flatnonzero(is_implausible)).tolist():
+        begin, end = np.searchsorted(offsets, offsets[index] + np.array([1 - _REACH, _REACH]))
+        far = np.flatnonzero(np.abs(times[begin:end] - times[index]) > max_jump_us) + begin
+        right = np.searchsorted(far, index)
         run_begin = far[right - 1] + 1 if right else begin
         run_end = far[right] if right < len(far) else end
-        absurd[place - first] = offsets[run_end - 1] - offsets[run_begin] + 1 < _REACH
-    return absurd
+        is_implausible[index - first] = offsets[run_end - 1] - offsets[run_begin] + 1 < _REACH
+    return is_implausible
 
 
 def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
-    if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
+    if not parts or parts[-1][_OFFSETS, -1] - parts[0][_OFFSETS, 0] + 1 < _REACH:
         return False
-    times, has_waited = np.concatenate([part[1:] for part in parts], axis=1)
+    times, delay_groups = np.concatenate([part[1:] for part in parts], axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
-        has_time_jump(times[rows], jump_us) for rows in _joined_and_other_rows(has_waited)
+        has_time_jump(times[rows], jump_us) for rows in _joined_and_other_rows(delay_groups)
     )
 
 
-def _joined_and_other_rows(has_waited: I64) -> Sequence[Bool | slice]:
+def _joined_and_other_rows(delay_groups: I64) -> Sequence[Bool | slice]:
     """Return separate selectors for joined examples, for each deferred label, and for all other rows."""
-    return (
-        [has_waited == kind for kind in np.unique(has_waited)]
-        if has_waited.any()
-        else (slice(None),)
-    )
+    if not delay_groups.any():
+        return (slice(None),)
+    return [delay_groups == group for group in np.unique(delay_groups)]
 
 
 def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
@@ -309,27 +355,31 @@ def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I
 
     sequence: Nearby times in partition order. If they often go backward, the jump may exceed `max_jump_us`.
     """
-    w = witnesses.shape[-1]
-    s = sequence.shape[-1]
-    median = np.partition(witnesses, w // 2)[..., w // 2]
-    steps = s // 2
+    witness_count = witnesses.shape[-1]
+    length = sequence.shape[-1]
+    median = np.partition(witnesses, witness_count // 2)[..., witness_count // 2]
+    steps = length // 2
     rare = max(2, steps // _RARE)
     if steps <= rare:
         return median + max_jump_us
-    early = sequence <= np.partition(sequence, s // 2, axis=-1)[..., s // 2, None]
-    latest_early = np.maximum.accumulate(np.where(early, np.arange(s), 0), axis=-1)
+
+    # Use only times up to the median, because the return from a wrong future time is also a fall.
+    early = sequence <= np.partition(sequence, length // 2, axis=-1)[..., length // 2, None]
+    latest_early = np.maximum.accumulate(np.where(early, np.arange(length), 0), axis=-1)
     sequence = np.take_along_axis(sequence, latest_early, axis=-1)
+
+    # The typical fall is the largest one after the `rare` largest are set aside.
     falls = np.maximum(sequence[..., :-1] - sequence[..., 1:], 0)
-    common = np.partition(falls, s - 2 - rare, axis=-1)[..., s - 2 - rare]
-    latest: I64 = median + np.maximum(max_jump_us, _AHEAD_PER_FALL * common)
+    typical_fall = np.partition(falls, length - 2 - rare, axis=-1)[..., length - 2 - rare]
+    latest: I64 = median + np.maximum(max_jump_us, _AHEAD_PER_FALL * typical_fall)
     return latest
 
 
 def parsable_event_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
     """Return the readable event times of a chunk's rows before the offset `stop`."""
     offsets, times, _ = _extract_times(chunk, spec)[1]
-    found: list[int] = times[offsets < stop].tolist()
-    return found
+    readable: list[int] = times[offsets < stop].tolist()
+    return readable
 
 
 def _extract_times(
@@ -346,23 +396,25 @@ def _extract_times(
         return chunk, np.empty((3, 0), np.int64)
     rows = InputRows(chunk.columns, np.empty(0, np.int64))
     times = spec.extract(rows)
-    reasons = {row: found.reason for row, found in rows.rejections.items()}
+    reasons = {row: rejection.reason for row, rejection in rows.rejections.items()}
     if first_times is not None:
         reasons |= find_wrong_time_units(times, spec, first_times)
+
     if reasons:
         if skim is not None:
             chunk = replace(chunk, columns=skim.complete(chunk.columns))
         values = {row: format_scalar(chunk.columns[spec.column][row]) for row in reasons}
         chunk = reject_rows(chunk, reasons, values)
         times = np.delete(times, list(reasons))
-    kinds = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
+
+    delay_groups = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
     if has_final_labels(chunk.columns):
         # Each deferred label, such as a purchase, has its own delay. Use a hash of its name as its delay group.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
-            kinds = np.where(
-                final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), kinds
+            delay_groups = np.where(
+                final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), delay_groups
             )
-    return chunk, np.stack([chunk.offsets, times, kinds])
+    return chunk, np.stack([chunk.offsets, times, delay_groups])
 
 
 def _with_lookahead(
@@ -375,22 +427,24 @@ def _with_lookahead(
     held: deque[Read] = deque()
     is_open = True
     failure = None
+
+    def must_read_ahead() -> bool:
+        if not held:
+            return True
+        oldest, _ = held[0]
+        newest, _ = held[-1]
+        is_far_enough = newest.span.end >= oldest.span.end + reach
+        return not (is_far_enough or newest.is_idle_marker or is_settled(held))
+
     while held or is_open:
-        while is_open and (
-            not held
-            or (
-                held[-1][0].span.end < held[0][0].span.end + reach
-                and not held[-1][0].is_idle_marker
-                and not is_settled(held)
-            )
-        ):
+        while is_open and must_read_ahead():
             try:
-                found = next(chunks, None)
+                held.append(next(chunks))
+            except StopIteration:
+                is_open = False
             except SourceError as error:
-                found = None
+                is_open = False
                 failure = error
-            is_open = found is not None
-            held.extend([found] if found is not None else [])
         if held:
             yield held.popleft(), held
     if failure is not None:

@@ -144,8 +144,8 @@ def chunks_for_lost_range(
         if columns
         else _NO_COLUMNS
     )
-    for at in range(begin, end, _LOST_AT_ONCE):
-        span = Span(partition, at, min(at + _LOST_AT_ONCE, end))
+    for first in range(begin, end, _LOST_AT_ONCE):
+        span = Span(partition, first, min(first + _LOST_AT_ONCE, end))
         yield EventChunk(span, np.empty(0, np.int64), nothing, skipped=span.end - span.begin)
 
 
@@ -159,6 +159,7 @@ def reject_rows(
     """
     if not reasons:
         return chunk
+
     rows = sorted(reasons)
     rejected = [
         RejectedRecord(
@@ -170,6 +171,7 @@ def reject_rows(
         )
         for row in rows
     ]
+
     good = np.ones(len(chunk.offsets), np.bool_)
     good[rows] = False
     return EventChunk(
@@ -194,12 +196,16 @@ def line_column_name(delimiter: str, quote: str | None, ids: Mapping[str, int]) 
 def row_text(columns: pa.RecordBatch, row: int) -> str:
     """Return a row as JSON, cut to 1,000 characters. Never raises."""
     named = zip(columns.schema.names, columns.columns, strict=True)
-    record = {name: python_value(own[row]) for name, own in named if not name.startswith(INTERNAL)}
+    record = {
+        name: python_value(values[row]) for name, values in named if not name.startswith(INTERNAL)
+    }
+
+    # IDs that were read as integers get their original strings back.
     for name in columns.schema.names:
         if name.startswith(_LINE) and (line := columns[name][row].as_py()):
             delimiter, quote, ids = json.loads(name.removeprefix(_LINE))
             fields = line[:-1].split(delimiter)
-            record |= {column: fields[at].strip(quote) for column, at in ids.items()}
+            record |= {column: fields[field].strip(quote) for column, field in ids.items()}
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
 
 

@@ -17,10 +17,14 @@ if TYPE_CHECKING:
 
 # A joiner writes each record's kind to the column COUNTER, as one of the strings below. See _KINDS_BY_MARK.
 COUNTER = "tally"
-NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
+NOT = "not"
+SHOWN = "shown"
+ACTED = "acted"
+OUTSIDE = "outside"
 # A LABELED record has the final value of a label that arrives after its example, such as a purchase. The column
 # FINAL_LABEL names that label.
-LABELED, FINAL_LABEL = "labeled", logged.FINAL_LABEL
+LABELED = "labeled"
+FINAL_LABEL = logged.FINAL_LABEL
 _KINDS_BY_MARK = {
     NOT: Kind.JOINED,
     SHOWN: Kind.VIEW,

@@ -18,34 +18,41 @@ def union_ranges(*skips: Skips) -> Skips:
     gathered: dict[str, list[tuple[int, int]]] = {}
     for skip in skips:
         for partition, ranges in skip.items():
-            gathered.setdefault(partition, []).extend((b, e) for b, e in ranges if b < e)
+            gathered.setdefault(partition, []).extend(
+                (begin, end) for begin, end in ranges if begin < end
+            )
     return {partition: _merge_adjacent(ranges) for partition, ranges in gathered.items() if ranges}
 
 
 def subtract_ranges(skips: Skips, other: Skips) -> Skips:
     """Return the sorted parts of `skips` that `other` does not cover."""
-    left: dict[str, list[tuple[int, int]]] = {}
+    remaining: dict[str, list[tuple[int, int]]] = {}
     for partition, ranges in union_ranges(skips).items():
         for begin, end in ranges:
-            at = begin
+            uncovered_from = begin
             for taken_from, taken_to in _merge_adjacent(other.get(partition, ())):
-                if taken_to <= at or taken_from >= end:
+                if taken_to <= uncovered_from or taken_from >= end:
                     continue
-                left.setdefault(partition, []).append((at, taken_from))
-                at = taken_to
-            left.setdefault(partition, []).append((at, end))
-    return union_ranges({partition: tuple(ranges) for partition, ranges in left.items()})
+                remaining.setdefault(partition, []).append((uncovered_from, taken_from))
+                uncovered_from = taken_to
+            remaining.setdefault(partition, []).append((uncovered_from, end))
+
+    # The union drops the pieces that are empty or reversed.
+    return union_ranges({partition: tuple(ranges) for partition, ranges in remaining.items()})
 
 
 def format_ranges(skips: Skips, titles: Mapping[str, str]) -> str:
     """Format ranges on one line. `titles` has the display names of partitions, if they differ."""
-    return ", ".join(
-        f"event times {format_timestamp(max(begin, 1))} to {format_timestamp(end)} UTC"
-        if partition == EVENT_TIME
-        else f"{titles.get(partition, partition)}:{begin}-{end}"
-        for partition, ranges in skips.items()
-        for begin, end in ranges
-    )
+    texts = []
+    for partition, ranges in skips.items():
+        for begin, end in ranges:
+            if partition == EVENT_TIME:
+                texts.append(
+                    f"event times {format_timestamp(max(begin, 1))} to {format_timestamp(end)} UTC"
+                )
+            else:
+                texts.append(f"{titles.get(partition, partition)}:{begin}-{end}")
+    return ", ".join(texts)
 
 
 def _merge_adjacent(ranges: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:

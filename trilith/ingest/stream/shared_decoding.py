@@ -35,9 +35,11 @@ logger = logging.getLogger(__name__)
 # Workers read ahead by different amounts, so each keeps the row groups of this many rows for the others.
 _KEPT_ROWS = 1 << 20
 # The temporary folder may be in memory. These limit one row group, and the earlier ones that are kept.
-_MOST_BYTES, _KEPT_BYTES = 512 << 20, 256 << 20
+_MOST_BYTES = 512 << 20
+_KEPT_BYTES = 256 << 20
 # A worker waits up to ten seconds for the parts that others are decoding.
-_POLL_S, _POLLS = 0.01, 1_000
+_POLL_S = 0.01
+_POLLS = 1_000
 
 
 class _Lease:
@@ -87,7 +89,8 @@ class SharedDecoding:
             files = {lease.folder / str(number): part for number, part in enumerate(parts)}
             left = list(files)
             for _ in range(_POLLS):
-                if not (left := [file for file in left if not _try_to_write(file, files[file])]):
+                left = [file for file in left if not _try_to_write(file, files[file])]
+                if not left:
                     table = _join_columns(list(files))
                     lease.size_bytes = table.nbytes
                     return table
@@ -110,16 +113,20 @@ class SharedDecoding:
     def _lease_folder(self, name: str, rows: int) -> _Lease:
         root = Path(tempfile.gettempdir(), f"trilith-decoded-{os.getuid()}")
         root.mkdir(0o700, exist_ok=True)
-        if (status := root.lstat()).st_uid != os.getuid() or status.st_mode & 0o077:
+        status = root.lstat()
+        if status.st_uid != os.getuid() or status.st_mode & 0o077:
             raise PermissionError(f"other users have access to {root}")
+
         _empty_after_exit(root, os.getpid())
-        for left_over in () if self._leases else root.iterdir():  # the machine may have crashed
-            with suppress(FileNotFoundError):
-                _release(left_over, os.open(left_over, os.O_RDONLY))
+        if not self._leases:
+            for left_over in root.iterdir():  # the machine may have crashed
+                with suppress(FileNotFoundError):
+                    _release(left_over, os.open(left_over, os.O_RDONLY))
+
         kept = self._leases
         while (
-            sum(own.rows for own in list(kept)[1:]) >= _KEPT_ROWS
-            or sum(own.size_bytes for own in kept) > _KEPT_BYTES
+            sum(lease.rows for lease in list(kept)[1:]) >= _KEPT_ROWS
+            or sum(lease.size_bytes for lease in kept) > _KEPT_BYTES
         ):
             kept.popleft()
         kept.append(_Lease(root / name, rows))
@@ -135,8 +142,10 @@ def _try_to_write(file: Path, decode: Decode) -> bool:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
+
         if not file.exists():
-            first = next(batches := decode())
+            batches = decode()
+            first = next(batches)
             handle, partial = tempfile.mkstemp(dir=file.parent)
             with os.fdopen(handle, "wb") as sink, pa.ipc.new_stream(sink, first.schema) as writer:
                 for batch in chain([first], batches):
@@ -162,5 +171,9 @@ def _join_columns(files: Sequence[Path]) -> pa.Table:
     for file in files:
         with pa.memory_map(str(file)) as mapped:
             tables.append(pa.ipc.open_stream(mapped).read_all())
-    schema = pa.schema([table.field(at) for table in tables for at in range(table.num_columns)])
-    return pa.Table.from_arrays([own for table in tables for own in table.columns], schema=schema)
+    schema = pa.schema(
+        [table.field(index) for table in tables for index in range(table.num_columns)]
+    )
+    return pa.Table.from_arrays(
+        [column for table in tables for column in table.columns], schema=schema
+    )

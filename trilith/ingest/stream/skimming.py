@@ -47,14 +47,16 @@ class Skim:
         lines = rows[name]
         others = rows.drop_columns([name])
         if lines.null_count:
+            # Complete the rows with and without a line separately, and then restore their order.
             has_line = lines.is_valid().to_numpy(zero_copy_only=False)
             parts = filter_rows(others, ~has_line), filter_rows(rows, has_line)
             whole = concat_batches([self.complete(part) for part in parts if part.num_rows])
             return whole.take(arrow_array(np.argsort(np.argsort(has_line, kind="stable"))))
+
         parsed = parse(lines)
         for column in others.schema.names:
-            at = parsed.schema.get_field_index(column)
+            index = parsed.schema.get_field_index(column)
             # The file lacks this column, but its path may have given it a value.
-            if at >= 0 and pa.types.is_null(parsed.column(at).type):
-                parsed = parsed.set_column(at, column, others[column])
+            if index >= 0 and pa.types.is_null(parsed.column(index).type):
+                parsed = parsed.set_column(index, column, others[column])
         return parsed

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 _UNITS = ("s", "ms", "us", "ns")
 _YEAR_US = 31_556_952_000_000
 # From 2002 to 2040.
-_FIRST_LIKELY_US, _LAST_LIKELY_US = 32 * _YEAR_US, 70 * _YEAR_US
+_FIRST_LIKELY_US = 32 * _YEAR_US
+_LAST_LIKELY_US = 70 * _YEAR_US
 
 
 def find_wrong_time_units(
@@ -35,6 +36,7 @@ def find_wrong_time_units(
     units = _likely_units(times, spec.format)
     if not units:
         return {}
+
     first = first_times()
     early = first[(first > 0) & (first < _YEAR_US)]
     if len(early) > len(_likely_units(early, spec.format)):
@@ -46,9 +48,10 @@ def find_wrong_time_units(
 
 
 def _likely_units(times: I64, declared: str) -> dict[int, str]:
-    found: dict[int, str] = {}
+    """Return, by row, the larger unit in which a time would fall between 2002 and 2040."""
+    units: dict[int, str] = {}
     for steps, unit in enumerate(reversed(_UNITS[: _UNITS.index(declared)]), 1):
         factor = 1_000**steps
         fits = (times >= _FIRST_LIKELY_US // factor) & (times < _LAST_LIKELY_US // factor)
-        found |= dict.fromkeys(np.flatnonzero(fits).tolist(), unit)
-    return found
+        units |= dict.fromkeys(np.flatnonzero(fits).tolist(), unit)
+    return units
