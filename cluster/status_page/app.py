@@ -19,9 +19,11 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tokens import TokenChecker
 
 _JSON = "application/json"
-_CSS, _SCRIPT = "text/css; charset=utf-8", "text/javascript; charset=utf-8"
+_CSS = "text/css; charset=utf-8"
+_SCRIPT = "text/javascript; charset=utf-8"
 # By URL path: the package that ships the file, its name and its content type.
-_PAGE, _CHARTS = "trilith.cluster.status_page", "trilith.base"
+_PAGE = "trilith.cluster.status_page"
+_CHARTS = "trilith.base"
 _ASSETS: Mapping[str, tuple[str, str, str]] = {
     "/": (_PAGE, "page.html", "text/html; charset=utf-8"),
     "/page.css": (_PAGE, "page.css", _CSS),

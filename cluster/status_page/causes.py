@@ -28,47 +28,42 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
 _MEANT: frozenset[tuple[Kind, Kind]] = frozenset({("weights", "guard"), ("weights", "paused")})
 
 
-def sort_problems(found: Sequence[Problem]) -> list[Problem]:
+def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
     """Sort problems by severity, listing each cause directly before its effects.
 
     An effect names its cause in place of advice. A cause is as severe as its worst effect.
     """
     first: dict[Kind, Problem] = {}
-    for problem in found:
+    for problem in problems:
         first.setdefault(problem.kind, problem)
 
     def cause_of(problem: Problem) -> Problem | None:
         kinds = CAUSES.get(problem.kind, ())
         return next((first[kind] for kind in kinds if kind in first), None)
 
-    followers: dict[int, list[Problem]] = {}
+    effects: dict[int, list[Problem]] = {}
     roots: list[Problem] = []
-    for problem in found:
+    for problem in problems:
         cause = cause_of(problem)
         if cause is None:
             roots.append(problem)
         elif (problem.kind, cause.kind) not in _MEANT:
-            followers.setdefault(id(cause), []).append(problem)
+            effects.setdefault(id(cause), []).append(problem)
 
     def iter_with_consequences(problem: Problem, cause: str) -> Iterator[Problem]:
         """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
-        after = [
-            list(iter_with_consequences(follower, problem.text))
-            for follower in followers.get(id(problem), ())
+        families = [
+            list(iter_with_consequences(effect, problem.text))
+            for effect in effects.get(id(problem), ())
         ]
-        levels = [problem.level, *(entry.level for some in after for entry in some)]
+        levels = [problem.level, *(entry.level for family in families for entry in family)]
         advice = "" if cause else problem.advice
         yield replace(problem, level=min(levels, key=LEVELS.index), advice=advice, cause=cause)
-        for some in sorted(after, key=_severity_rank):
-            yield from some
+        for family in sorted(families, key=_severity_rank):
+            yield from family
 
-    return [
-        problem
-        for some in sorted(
-            (list(iter_with_consequences(root, "")) for root in roots), key=_severity_rank
-        )
-        for problem in some
-    ]
+    families = [list(iter_with_consequences(root, "")) for root in roots]
+    return [problem for family in sorted(families, key=_severity_rank) for problem in family]
 
 
 def _severity_rank(problems: Sequence[Problem]) -> int:

@@ -48,7 +48,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *_store_problems(job),
             *(problem for rule in _RULES for problem in rule(job)),
             *_request_problems(job.lately),
-            *(() if job.evicts else filter(None, map(memory_problem, job.status.shards))),
+            *_memory_problems(job),
             *_diagnosis_as_problems(job.loop_problem, "loop"),
             *_prediction_problems(job),
             *_diagnosis_as_problems(job.underperformance, "quality"),
@@ -56,11 +56,16 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
     )
 
 
+def _memory_problems(job: JobSnapshot) -> Iterator[Problem]:
+    if not job.evicts:  # a shard that evicts rows is meant to be full
+        yield from filter(None, map(memory_problem, job.status.shards))
+
+
 def _diagnosis_as_problems(
-    found: LoopProblem | Underperformance | None, kind: Kind
+    diagnosis: LoopProblem | Underperformance | None, kind: Kind
 ) -> Iterator[Problem]:
-    if found is not None:
-        yield Problem("warning", found.text, f"likely cause: {found.cause}", kind)
+    if diagnosis is not None:
+        yield Problem("warning", diagnosis.text, f"likely cause: {diagnosis.cause}", kind)
 
 
 def _state_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 EVERY_S = 2.0
 # The sample counts for half an hour and for a day.
-_FINE, _COARSE = 900, 720
+_FINE = 900
+_COARSE = 720
 _FINE_PER_COARSE = 60
 # Request metrics cover this many samples, because a few seconds are too few for a percentile.
 _LATELY = 15
@@ -99,6 +100,7 @@ class StatusHistory:
         if span_s > 0:
             with self._lock:
                 self._recent_intervals.append((span_s, requests))
+
         sample = _take_sample(job, self.lately, self._requests_per_s())
         with self._lock:
             self._fine.append((now_s, sample))
@@ -148,7 +150,6 @@ class StatusHistory:
 
 def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
     status = job.status
-    ready = [replica for replica in job.replicas if replica.status.ready]
     metrics = status.metrics
 
     def window_metric(name: str) -> float:
@@ -158,17 +159,7 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
     hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
     return Sample(
         examples_per_s=status.examples_per_s,
-        staleness_s=max(
-            (
-                seconds
-                for replica in ready
-                for seconds in (*replica.counts.staleness_by_shard_s.values(), replica.status.age_s)
-                if replica.counts.staleness_by_shard_s
-                and seconds is not None
-                and is_own_model_live(status)
-            ),
-            default=float("nan"),
-        ),
+        staleness_s=_worst_staleness_s(job),
         auc=window_metric("auc"),
         log_loss=window_metric("log_loss"),
         rmse=window_metric("rmse"),
@@ -186,6 +177,18 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
         lift_high=_none_to_nan(metrics.get("loop_lift_high")),
         value_per_request=_none_to_nan(metrics.get("loop_recent_value_per_request")),
     )
+
+
+def _worst_staleness_s(job: JobSnapshot) -> float:
+    if not is_own_model_live(job.status):
+        return float("nan")
+
+    seconds: list[float | None] = []
+    for replica in job.replicas:
+        by_shard_s = replica.counts.staleness_by_shard_s
+        if replica.status.ready and by_shard_s:
+            seconds += [*by_shard_s.values(), replica.status.age_s]
+    return max((value for value in seconds if value is not None), default=float("nan"))
 
 
 def _mean_sample(samples: list[Sample]) -> Sample:

@@ -33,7 +33,8 @@ _GUESSES = {
 # Past losses are reported for as long as they exceed this fraction of all impressions.
 _LOST_SHARE = 0.001
 # Every site has some actions from old tabs and bots, so only this fraction and number are a problem.
-_UNMATCHED_SHARE, _FEW_ACTIONS = 0.1, 10
+_UNMATCHED_SHARE = 0.1
+_FEW_ACTIONS = 10
 # A shorter backlog is normal after a burst of events.
 _BACKLOG_S = 60.0
 _REMEDIES = {
@@ -61,32 +62,38 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
-    if not (job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier)):
+    if job.joining is None or job.joining.counts is None or job.joining.earlier is None:
         return
-    alone = now.actions_alone - earlier.actions_alone
+    now = job.joining.counts
+    earlier = job.joining.earlier
+
+    unmatched = now.actions_alone - earlier.actions_alone
     late = now.actions_late - earlier.actions_late
     period = f"In the last {RECENT_MINUTES} minutes"
     total = now.actions - earlier.actions
-    if alone + late <= 0:
+    if unmatched + late <= 0:
         return
-    if total < _FEW_ACTIONS / _UNMATCHED_SHARE and alone + late < _FEW_ACTIONS:  # a quiet site
+    if total < _FEW_ACTIONS / _UNMATCHED_SHARE and unmatched + late < _FEW_ACTIONS:  # a quiet site
         period = "So far"
         total = now.actions
-        alone = now.actions_alone
+        unmatched = now.actions_alone
         late = now.actions_late
+
     # Actions count as unmatched only after join.remember, when traffic may have changed. The expected part
     # of a sampled log is therefore known only over all time.
     unlogged = (1 - job.logged_share) * now.actions
-    if unlogged and now.actions_alone <= unlogged + 4 * (unlogged * job.logged_share) ** 0.5:
-        alone = 0
-    if alone + late >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
+    deviation = (unlogged * job.logged_share) ** 0.5  # of a binomial count
+    if unlogged and now.actions_alone <= unlogged + 4 * deviation:
+        unmatched = 0
+
+    if unmatched + late >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
         text = (
-            f"{period}, {alone + late:,} of {max(total, alone + late):,} clicks and other actions set no "
-            f"label (no matching impression: {alone:,}, too late: {late:,})"
+            f"{period}, {unmatched + late:,} of {max(total, unmatched + late):,} clicks and other actions set no "
+            f"label (no matching impression: {unmatched:,}, too late: {late:,})"
         )
         advice = (
             "send the response's request_id and item unchanged, within the label's window"
-            if alone >= late
+            if unmatched >= late
             else "send feedback sooner, or lengthen the window in join.labels"
         )
         yield Problem("warning", text, advice, "loop")
@@ -98,8 +105,11 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
     recent = job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped_record_problems("Replicas have", lost, total, recent)
+
     # The joiner's counts survive restarts, so they can span years.
-    if job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier):
+    if job.joining and job.joining.counts and job.joining.earlier:
+        now = job.joining.counts
+        earlier = job.joining.earlier
         counts = {
             "too late": max(now.too_late - earlier.too_late, 0),
             "rejected": max(now.rejected - earlier.rejected, 0),
@@ -113,7 +123,9 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
 def _dropped_record_problems(
     subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
-    if (lost := sum(counts.values())) > (0 if lately else _LOST_SHARE * total):
+    lost = sum(counts.values())
+    tolerated = 0 if lately else _LOST_SHARE * total
+    if lost > tolerated:
         listed = summarize_reasons(
             (f"{reason}: {n:,}" for reason, n in Counter(counts).most_common() if n), ", "
         )
@@ -142,6 +154,7 @@ def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
             "bad", text, "readable partitions are still trained on, and no data is lost", "source"
         )
         return
+
     silent_s = max(
         (worker.stalled_s for worker in workers if worker.stalled_at == "read"), default=0.0
     )
@@ -162,6 +175,7 @@ def _worker_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     ]
     if not stalled:
         return
+
     longest = max(stalled, key=lambda worker: worker.stalled_s)
     guess = _GUESSES.get(longest.stalled_at, "")
     if len(stalled) == len(workers):

@@ -85,7 +85,8 @@ def _metric_family(kind: str, name: str, text: str, samples: Iterable[_Sample]) 
     return family
 
 
-_gauge, _counter = partial(_metric_family, "gauge"), partial(_metric_family, "counter")
+_gauge = partial(_metric_family, "gauge")
+_counter = partial(_metric_family, "counter")
 
 
 def _declared_metrics(

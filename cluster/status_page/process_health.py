@@ -37,18 +37,12 @@ def process_problems(job: JobSnapshot) -> Iterator[Problem]:
                 "clients buffer their events and resend them",
                 "events",
             )
+        elif kind == "worker" and len(workers) >= job.wanted.workers:
+            text = f"Training has stopped: {name} is down, {why}"
+            yield Problem("bad", text, "no data is lost meanwhile", "worker")
         elif kind == "worker":
-            alone = len(workers) >= job.wanted.workers
-            yield Problem(
-                "bad" if alone else "warning",
-                f"Training has stopped: {name} is down, {why}"
-                if alone
-                else f"{name} is down: {why}",
-                "no data is lost meanwhile"
-                if alone
-                else "other workers read its partitions until it is back",
-                "worker",
-            )
+            advice = "other workers read its partitions until it is back"
+            yield Problem("warning", f"{name} is down: {why}", advice, "worker")
         elif kind == "replica":
             yield Problem(
                 "warning",
@@ -78,26 +72,29 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     status = job.status
     if status.phase not in _LED:
         return
-    gone = job.wanted.shards - len(job.leaders)
-    if gone > 0:
+
+    leaderless = job.wanted.shards - len(job.leaders)
+    if leaderless > 0:
         yield Problem(
             "bad",
-            f"{_format_count(gone, 'shard')} without a leader",
+            f"{_format_count(leaderless, 'shard')} without a leader",
             "a standby is being promoted, or the shard is being restored from the store",
             "leader",
         )
     if not job.wanted.standbys:
         return
-    away = {name.partition(".")[0] for name in job.absent}
-    alone = [
+
+    with_absent_instance = {name.partition(".")[0] for name in job.absent}
+    without_standby = [
         shard.shard
         for shard in status.shards
-        if shard.standby_epoch is None and f"shard-{shard.shard}" not in away
+        if shard.standby_epoch is None and f"shard-{shard.shard}" not in with_absent_instance
     ]
-    if alone:
-        text = f"Shard {join_with_commas(alone)} has no standby"
+    if without_standby:
+        text = f"Shard {join_with_commas(without_standby)} has no standby"
         why = next(
-            (job.standby_faults[shard] for shard in alone if shard in job.standby_faults), None
+            (job.standby_faults[shard] for shard in without_standby if shard in job.standby_faults),
+            None,
         )
         advice = (
             "a standby is starting"
@@ -105,6 +102,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
             else f"the standby cannot follow its leader: {why}"
         )
         yield Problem("warning", text, advice, "standby")
+
     behind = [
         shard.shard
         for shard in status.shards
@@ -121,8 +119,9 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
     wanted = job.wanted.replicas
     if not wanted:
         return
+
     ready = [replica for replica in job.replicas if replica.status.ready]
-    away = sum(name.startswith("replica-") for name in job.absent)
+    down = sum(name.startswith("replica-") for name in job.absent)
     faults = [
         replica.status.last_error
         for replica in job.replicas
@@ -131,16 +130,19 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
     why = next(
         filter(None, faults), "the model is still loading, which takes longer for large models"
     )
+
     if not ready:
         yield Problem("bad", "No replica is ready, so no requests are served", why, "serving")
-    elif len(ready) + away < wanted:
-        missing = _format_count(wanted - len(ready) - away, "replica")
+    elif len(ready) + down < wanted:
+        missing = _format_count(wanted - len(ready) - down, "replica")
         advice = f"the other replicas are serving; {why}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
+
     for replica in ready:
         if replica.status.last_error:
             text = f"Replica {replica.replica}: {replica.status.last_error}"
             yield Problem("warning", text, kind="following")
+
     stale_s = _max_staleness_s(job, ready)
     if stale_s is not None:
         yield Problem(
@@ -156,13 +158,15 @@ def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartb
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
         return f"replicas serve model version {epoch:,} until the data is normal again"
-    served = {
-        f"{model.name} at version {version:,}"
-        for replica in replicas
-        for model in replica.models.models
-        if replica.status.ready and model.name == (replica.models.live or status.job)
-        for version in (model.epochs if model.checkpoint is None else [model.checkpoint.epoch])
-    }
+
+    served: set[str] = set()
+    for replica in replicas:
+        live_name = replica.models.live or status.job
+        for model in replica.models.models:
+            if replica.status.ready and model.name == live_name:
+                versions = model.epochs if model.checkpoint is None else [model.checkpoint.epoch]
+                served |= {f"{model.name} at version {version:,}" for version in versions}
+
     if not served:
         return "updates resume when the data is normal again"
     text = f"replicas serve {summarize_reasons(sorted(served), ', ')}"
@@ -177,6 +181,7 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not is_own_model_live(status):
         return None
+
     limit_s = job.sync_interval_s + _STALE_S
     stale = [replica for replica in ready if (replica.status.age_s or 0.0) > limit_s]
     if status.phase == "finished":

@@ -46,16 +46,18 @@ class MonotonicCounters:
         count = sample.value
         status = job.status
         last = self._series.get(key)
+
         if last is None:
             # Each shard reports its restored counts at a different time.
             is_new = family in self._complete and "shard" not in sample.labels
             exported = 0.0 if job.is_resumed and not is_new else count
-        elif count == 0 < last.reading:
+        elif count == 0 and last.reading > 0:
             return last.exported  # the process is being restored
         elif last.generation is None or (last.reading and last.generation != status.generation):
             exported = last.exported  # a restore can also move a count forward
         else:
             exported = last.exported + max(count - last.reading, 0)
+
         is_restoring = job.is_resumed and status.phase == "starting"
         generation = None if is_restoring else status.generation
         self._series[key] = _Series(count, exported, generation)

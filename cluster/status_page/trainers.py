@@ -34,12 +34,12 @@ def _is_trained_by(model: ServedModel, job: str) -> bool:
 
 
 def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
-    others = max((model.ready for model in status.models), default=0)
-    if model.label == "live" and model.ready < others:
+    ready_replicas = max((model.ready for model in status.models), default=0)
+    if model.label == "live" and model.ready < ready_replicas:
         yield Problem(
             "warning",
             f"{status.job} is serving instead of the promoted model {model.name} on "
-            f"{others - model.ready} of {others} replicas",
+            f"{ready_replicas - model.ready} of {ready_replicas} replicas",
             model.fault or f"they are still loading {model.name}",
             "trainer",
         )
@@ -58,22 +58,23 @@ def _trainer_problems(status: JobStatus, model: ServedModel, trainer: Trainer) -
     silent = (
         "" if trainer.silent_s is None else f" for {formatting.format_elapsed(trainer.silent_s)}"
     )
-    start = f"start {trainer.job} again"
+    remedy = f"start {trainer.job} again"
     if model.label == "live":
-        start += f", or switch back with: trilith promote {status.job}"
+        remedy += f", or switch back with: trilith promote {status.job}"
+
     match trainer.state:
         case "vanished":
             level: Level = "bad" if model.label == "live" else "warning"
             yield Problem(
                 level,
                 f"{named} is no longer training: {job} has died ({process})",
-                start,
+                remedy,
                 "trainer",
             )
         case "ended":
-            at = formatting.format_timestamp(trainer.ended_us)
-            text = f"{named} is no longer training: {job} ended at {at} UTC"
-            yield Problem("warning", text, f"check its log; {start}", "trainer")
+            ended_at = formatting.format_timestamp(trainer.ended_us)
+            text = f"{named} is no longer training: {job} ended at {ended_at} UTC"
+            yield Problem("warning", text, f"check its log; {remedy}", "trainer")
         case "silent":
             text = f"{named} may have stopped training: {job} has not renewed its lease{silent}"
             yield Problem(
