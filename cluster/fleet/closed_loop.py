@@ -83,6 +83,7 @@ class ClosedLoop:
             thread.start()
             self._stack.callback(thread.join, _JOIN_S)
             self._has_opened.wait(_OPEN_S)
+
         if plan.events is not None:
             from trilith.ingest.events_service.catalog import JobCatalog
             from trilith.ingest.events_service.relay import publish_address
@@ -124,9 +125,8 @@ class ClosedLoop:
                     with JoinerProcess(plan, self._clock) as process:
                         # While a partition is idle, the others wait for it.
                         self._watch.mark_started(plan.idle_s + _BEYOND_IDLE_S)
-                        self._record_progress(
-                            process
-                        )  # so that the first step's losses count as recent
+                        # Record the counts now, so that the first step's losses count as recent.
+                        self._record_progress(process)
                         process.run(self._stop, partial(self._record_progress, process))
             except (WorkerError, PsError) as error:
                 self._has_opened.set()
@@ -134,7 +134,9 @@ class ClosedLoop:
                 if isinstance(error, OffsetsReusedError):
                     self._notify(f"the joiner has stopped: {error}")
                     return
-                before_s, failed_s = failed_s, self._clock.monotonic_s()
+
+                before_s = failed_s
+                failed_s = self._clock.monotonic_s()
                 if failed_s >= before_s + _QUIET_S:
                     reported.clear()
                 if str(error) not in reported:

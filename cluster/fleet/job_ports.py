@@ -29,23 +29,25 @@ class JobPorts:
         self._held_ports: dict[Service, list[ReservedPort]] = {
             service: [] for service in get_args(Service)
         }
-        waited_at = set(STARTING)
-        taken: dict[int, str] = {}
+
+        # A startup server of this process already listens at these addresses.
+        startup_addresses = set(STARTING)
+        key_of_port: dict[int, str] = {}
         for service in services:
             for key, host, port in _listen_addresses(plan, service):
-                kind = AdminStartError if service == "admin" else ServerStartError
+                error_type = AdminStartError if service == "admin" else ServerStartError
                 try:
-                    if (host, port) in waited_at:
+                    if (host, port) in startup_addresses:
                         # A second key with this address must be rejected.
-                        waited_at.remove((host, port))
+                        startup_addresses.remove((host, port))
                     else:
                         self._held_ports[service].append(ReservedPort(host, port))
                 except PortUnavailableError as error:
                     self.release()
-                    also = f" or by {taken[port]} of this job" if port in taken else ""
-                    raise kind(f"{error}{also}; change {key}, {_ANY_PORT}") from error
+                    also = f" or by {key_of_port[port]} of this job" if port in key_of_port else ""
+                    raise error_type(f"{error}{also}; change {key}, {_ANY_PORT}") from error
                 if port:
-                    taken[port] = key
+                    key_of_port[port] = key
 
     def release(self, *services: Service) -> None:
         """Release the ports of these services (default: all) so that their servers can bind to them."""

@@ -77,18 +77,22 @@ class RunningJob:
 
             self._guard = PublishingGuard(coordinator, plan.guard)
         self.target = JobTarget(coordinator, self._guard)
+
         self._incidents = incidents
         self._joining = joining
         self._is_replaced = is_replaced
         self.target.diagnose = self._problems
         self._admin: AdminServer | None = None
         self._page: StatusPage | None = None
+
         self._tables: dict[int, list[TableStatus]] = {}
         self._state_tables = {
             table.name for table in coordinator.job.plan.shards[0].tables if table.is_state_table
         }
         self._tables_due_s = float("-inf")
+        # When an idle job's statistics are due, and the job's activity at the last refresh.
         self._last_refresh: tuple[float, object] = 0.0, None
+
         self._cached_underperformance: tuple[float, Underperformance | None] = float("-inf"), None
         self._cached_loop_problem: tuple[float, LoopProblem | None] = float("-inf"), None
         self._warn_at_s: dict[str, float] = {}
@@ -148,22 +152,24 @@ class RunningJob:
                 return
             self._tables_due_s = now_s + shard_poll_interval_s(job.shard_count)
             replies = job.fanout.call_all(
-                "tables", leaders, lambda _, led: led.instance.port.tables(), _TABLES_S
+                "tables", leaders, lambda _, leader: leader.instance.port.tables(), _TABLES_S
             )
             self._tables.update(replies.results)
             return
-        for shard, led in leaders.items():
+
+        for shard, leader in leaders.items():
             with suppress(PsError):
-                self._tables[shard] = led.instance.port.tables()
+                self._tables[shard] = leader.instance.port.tables()
 
     def refresh(self) -> None:
         """Call refresh_table_stats(), unless the job has been idle since a recent refresh."""
         job = self.coordinator.job
-        (due_s, known) = self._last_refresh
+        idle_due_s, last_activity = self._last_refresh
         now_s = job.clock.monotonic_s()
-        state = job.members.changes, job.leaders.routing_table.version
-        if now_s >= self._tables_due_s and (state != known or now_s >= due_s):
-            self._last_refresh = now_s + _IDLE_TABLES_S, state
+        activity = job.members.changes, job.leaders.routing_table.version
+        may_be_stale = activity != last_activity or now_s >= idle_due_s
+        if may_be_stale and now_s >= self._tables_due_s:
+            self._last_refresh = now_s + _IDLE_TABLES_S, activity
             self.refresh_table_stats()
 
     def snapshot(self) -> JobSnapshot:
@@ -192,10 +198,15 @@ class RunningJob:
         stream = job.members.cached_merged_state()
         absent = unusable_processes(job)
         joining = self._joining()
+
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
-        is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
-        is_off &= not plan.train.metrics.is_ranked
-        window = restore_metrics(stream, plan.train.metrics).latest_window() if is_off else None
+        calibration = status.metrics.get("window_calibration") or 1.0
+        window_positives = 0.0
+        if abs(calibration - 1.0) > MISCALIBRATED and not plan.train.metrics.is_ranked:
+            window = restore_metrics(stream, plan.train.metrics).latest_window()
+            if window is not None:
+                window_positives = window.metrics.examples * (window.metrics.click_rate or 0.0)
+
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
@@ -205,14 +216,14 @@ class RunningJob:
                 job.fleet.workers,
                 job.fleet.replicas,
             ),
-            window_positives=0.0
-            if window is None
-            else window.metrics.examples * (window.metrics.click_rate or 0.0),
+            window_positives=window_positives,
             tables=self._embedding_tables(),
             workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
             absent=absent,
-            leaders={shard: led.instance.name for shard, led in job.leaders.by_shard().items()},
+            leaders={
+                shard: leader.instance.name for shard, leader in job.leaders.by_shard().items()
+            },
             standby_faults=standby_faults(self.coordinator),
             joined=None if joining is None else joining.counts,
             joining=joining,
@@ -231,15 +242,15 @@ class RunningJob:
         job = self.coordinator.job
         spec = self.coordinator.plan.train.metrics
         now_s = job.clock.monotonic_s()
-        (due_s, found) = self._cached_loop_problem
+        (due_s, problem) = self._cached_loop_problem
         if spec.loop is not None and (final is not None or now_s >= due_s):
             metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
-            found = diagnose_closed_loop(metrics.earnings)
-            self._cached_loop_problem = now_s + _COMPARE_S, found
-            if found and final is None and now_s >= self._warn_at_s.get(found.cause, now_s):
-                self._warn_at_s[found.cause] = now_s + _WARN_S
-                job.notify(f"warning: {found}")
-        return found
+            problem = diagnose_closed_loop(metrics.earnings)
+            self._cached_loop_problem = now_s + _COMPARE_S, problem
+            if problem and final is None and now_s >= self._warn_at_s.get(problem.cause, now_s):
+                self._warn_at_s[problem.cause] = now_s + _WARN_S
+                job.notify(f"warning: {problem}")
+        return problem
 
     def _compare_with_baseline(
         self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
@@ -248,7 +259,7 @@ class RunningJob:
         job = self.coordinator.job
         plan = self.coordinator.plan
         now_s = job.clock.monotonic_s()
-        (due_s, found) = self._cached_underperformance
+        (due_s, underperformance) = self._cached_underperformance
         if final is not None or now_s >= due_s:
             metrics = final or restore_metrics(
                 job.members.cached_merged_state(), plan.train.metrics
@@ -259,9 +270,9 @@ class RunningJob:
                 in_one_process=job.fleet.stops_at_checkpoints,
                 staleness=plan.cluster.staleness,
             )
-            found = diagnose(plan, metrics, WorkerSkew.from_shards(shards), setup)
-            self._cached_underperformance = now_s + _COMPARE_S, found
-        return found
+            underperformance = diagnose(plan, metrics, WorkerSkew.from_shards(shards), setup)
+            self._cached_underperformance = now_s + _COMPARE_S, underperformance
+        return underperformance
 
     def metrics(self) -> ProgressiveMetrics:
         """Return the progressive validation metrics that the workers have reported so far."""
@@ -273,29 +284,33 @@ class RunningJob:
     ) -> RunProgress:
         """Return the progress from the latest reports. `shards` may supply fresher shard statuses."""
         job = self.coordinator.job
-        state = "finished" if ended else "stopped" if stopped else self.target.state()
-        shards = shard_statuses(self.coordinator) if shards is None else shards
+        is_final = ended or stopped
+        state = self._state(ended=ended, stopped=stopped)
+        is_training = state == "training"
+
+        if shards is None:
+            shards = shard_statuses(self.coordinator)
         tables = sum_records(TableStats, chain.from_iterable(self._embedding_tables().values()))
         replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
         workers = live_worker_heartbeats(job)
-        found = () if ended or stopped else stall_problems(state, workers, self._joining())
-        stream = (
-            job.members.merged_state() if ended or stopped else job.members.cached_merged_state()
-        )
+        examples_per_s = sum(worker.examples_per_s for worker in workers)
+        stalls = () if is_final else stall_problems(state, workers, self._joining())
+
+        stream = job.members.merged_state() if is_final else job.members.cached_merged_state()
         metrics = restore_metrics(stream, job.plan.train.metrics)
+        final_metrics = metrics if is_final else None
         summary = summarize_metrics(metrics)
         ranking = metrics.ranking()
         store = job.store.status()
         stream = stream or WorkerState({})
         quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
+
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
             examples=stream.examples,
             recipe=explained_decisions(job.plan.recipe, job.plan.mode),
             examples_before=self._examples_before,
-            examples_per_s=(
-                sum(worker.examples_per_s for worker in workers) if state == "training" else None
-            ),
+            examples_per_s=examples_per_s if is_training else None,
             event_ts_us=max((shard.event_ts_us for shard in shards), default=0),
             **quality,
             ranking={} if ranking is None else ranking.metrics(),
@@ -315,38 +330,43 @@ class RunningJob:
             state=state,
             is_publishing=job.publishing.is_enabled,
             allocated_bytes=sum(shard.allocated_bytes for shard in shards),
-            history=self.coordinator.history if state == "training" else None,
+            history=self.coordinator.history if is_training else None,
             held=() if job.publishing.hold is None else job.publishing.hold.reasons,
-            stall=next((problem.text for problem in found), ""),
+            stall=next((problem.text for problem in stalls), ""),
             skew=WorkerSkew.from_shards(shards),
             workers=job.fleet.workers,
             active_workers=job.ownership.active.workers,
             idle_workers_reason=job.ownership.active.reason,
             drifting_columns=self.coordinator.drifting_columns,
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
-            loop_problem=self._diagnose_closed_loop(metrics if ended or stopped else None),
-            underperformance=self._compare_with_baseline(
-                shards, metrics if ended or stopped else None
-            ),
+            loop_problem=self._diagnose_closed_loop(final_metrics),
+            underperformance=self._compare_with_baseline(shards, final_metrics),
         )
+
+    def _state(self, *, ended: bool, stopped: bool) -> str:
+        if ended:
+            return "finished"
+        if stopped:
+            return "stopped"
+        return self.target.state()
 
     def result(self, *, ended: bool) -> RunProgress:
         """Return the final progress after training has ended, querying each shard that is still reachable."""
         self.refresh_table_stats()
-        known = {status.shard: status for status in shard_statuses(self.coordinator)}
-        for shard, led in self.coordinator.job.leaders.by_shard().items():
+        statuses = {status.shard: status for status in shard_statuses(self.coordinator)}
+        for shard, leader in self.coordinator.job.leaders.by_shard().items():
             with suppress(PsError):
-                now = led.instance.port.hello().status
-                if now is not None:
+                latest = leader.instance.port.hello().status
+                if latest is not None:
                     now_s = self.coordinator.job.clock.monotonic_s()
-                    known[shard] = self.coordinator.supervisor.memory.observe(now, now_s)
-        return self.progress([*known.values()], ended=ended, stopped=not ended)
+                    statuses[shard] = self.coordinator.supervisor.memory.observe(latest, now_s)
+        return self.progress([*statuses.values()], ended=ended, stopped=not ended)
 
     def digest(self) -> str:
         """Return a hash of all shards' state. Equal digests mean bit-identical models."""
         digest = xxhash.xxh3_128()
-        for _, led in sorted(self.coordinator.job.leaders.by_shard().items()):
-            digest.update(led.instance.port.digest().encode())
+        for _, leader in sorted(self.coordinator.job.leaders.by_shard().items()):
+            digest.update(leader.instance.port.digest().encode())
         return digest.hexdigest()
 
 

@@ -78,6 +78,7 @@ class LocalRun(CloseOnExit):
         elif not plan.serve.in_child and not plan.serve.why_in_threads:
             why = "the job was not started by trilith serve"
             plan = replace(plan, serve=replace(plan.serve, why_in_threads=why))
+
         self._clock = clock
         self._on_progress = on_progress
         start_tracing(plan.tracing, plan.name)  # before servers and clients are created
@@ -91,10 +92,13 @@ class LocalRun(CloseOnExit):
             on_scored=on_scored,
             open_stream=open_stream,
         )
+
         self._waiting_process = waiting if waiting and waiting.replicas else None
         # A process that waited for the lease already has its serving ports.
-        own: tuple[Service, ...] = ("admin", "events") if waiting else ("admin", "events", "serve")
-        self._ports = JobPorts(plan, *own)
+        services: tuple[Service, ...] = (
+            ("admin", "events") if waiting else ("admin", "events", "serve")
+        )
+        self._ports = JobPorts(plan, *services)
         try:
             self.coordinator = Coordinator(
                 plan, self.fleet, clock=clock, notify=self._notify, resume_from=resume_from
@@ -102,6 +106,7 @@ class LocalRun(CloseOnExit):
         except BaseException:
             self._ports.release()
             raise
+
         try:
             if prepare is not None:
                 prepare()
@@ -118,6 +123,7 @@ class LocalRun(CloseOnExit):
             self.coordinator.simulate_crash(0.0)
             self.coordinator.job.store.close()
             raise
+
         self._loop = ClosedLoop(plan, clock, self._notify, self.coordinator) if serve else None
         self._is_started = self._is_closed = False
         self._reported_s = clock.monotonic_s()
@@ -156,11 +162,13 @@ class LocalRun(CloseOnExit):
             self._ports.release("events")
             self._loop.start()
             self.fleet.impressions = self._loop.append_impressions
+
         self._start()
         self._ports.release("admin")
         self.job.start_admin()
         if not self.fleet.replicas:
             return
+
         # Seal an epoch of the new generation, from which the replicas can follow.
         self.coordinator.checkpoints.seal()
         if self._waiting_process is not None:
@@ -195,6 +203,7 @@ class LocalRun(CloseOnExit):
         self.job.mark_training_started()
         self._reported_s = self._clock.monotonic_s()
         self.fleet.start_workers(self.coordinator, stop)
+
         failure = self._monitor_training(stop, hold=hold)
         if failure is not None and hold:
             raise failure
@@ -233,13 +242,15 @@ class LocalRun(CloseOnExit):
         if self._is_closed:
             return
         self._is_closed = True
+
         self._ports.release()
         self.job.stop_admin()
         if not self.coordinator.job.lifecycle.stopped.is_set():
             self.coordinator.simulate_crash(0.0)
         self.coordinator.job.store.close()
         self.fleet.close()
-        if (waiting := self.coordinator.plan.train.waiting) is not None:
+        waiting = self.coordinator.plan.train.waiting
+        if waiting is not None:
             waiting.close()
         if self._loop is not None:
             self._loop.close()
@@ -271,13 +282,10 @@ class LocalRun(CloseOnExit):
         self.coordinator.job.members.wait_for_heartbeat(_POLL_S)
 
     def _raise_if_failed(self) -> None:
-        error = self.coordinator.job.lifecycle.replaced or self.coordinator.schedule.state_error
-        if error is None:
-            unreported = self.fleet.worker_error
-            if unreported is not None:
-                raise unreported
-            return
-        raise error
+        fatal = self.coordinator.job.lifecycle.replaced or self.coordinator.schedule.state_error
+        error = fatal or self.fleet.worker_error
+        if error is not None:
+            raise error
 
     def _finish(self, *, to_end: bool = False) -> RunProgress:
         self.coordinator.job.lifecycle.woken.set()

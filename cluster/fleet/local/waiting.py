@@ -67,7 +67,8 @@ if TYPE_CHECKING:
 _Run = TypeVar("_Run")
 
 # How often to check a local lease, and for new checkpoints. A remote lease is checked with the latter.
-_LEASE_S, _CHECKPOINT_S = 0.2, 1.0
+_LEASE_S = 0.2
+_CHECKPOINT_S = 1.0
 # The previous process frees its ports shortly after its lease.
 _PORTS_S = 15.0
 _NO_LEADERS = RoutingTable((0, 0), ())
@@ -97,6 +98,7 @@ class WaitingProcess:
                 "a process that waits to take over training holds all embeddings, so it cannot use "
                 "serve.parts above 1; remove serve.parts, or do not wait"
             )
+
         self.replicas: list[ReplicaProcess] = []
         self._plan = plan
         self._clock = clock
@@ -134,6 +136,7 @@ class WaitingProcess:
             if now_s >= poll_s:
                 poll_s = now_s + _CHECKPOINT_S
                 self._poll_store(stop, on_serving)
+
             try:
                 holder = current_holder(self._location, self._clock.now_us())
                 if holder is None and not stop.is_set():
@@ -199,6 +202,7 @@ class WaitingProcess:
             ):
                 on_serving()
             return
+
         try:
             self._read_models()
             if not self._apply_hold_if_any():
@@ -213,21 +217,23 @@ class WaitingProcess:
         """Return whether publishing is paused or held, and if so serve the checkpoint for that."""
         catalog = CheckpointCatalog(self._location)
         held = self._record.held
-        found = [] if held is None or held.checkpoint is None else [held.checkpoint]
-        if is_publishing_paused(
-            self._location
-        ):  # earlier releases record a hold only by this snapshot
-            found += [
+        checkpoints = [] if held is None or held.checkpoint is None else [held.checkpoint]
+        # Earlier releases record a hold only by this snapshot.
+        if is_publishing_paused(self._location):
+            checkpoints += [
                 snapshot.manifest.at
                 for snapshot in catalog.snapshots()
                 if snapshot.name == LAST_GOOD
             ]
-        at = min(found, key=age_sort_key, default=None)
-        if at is not None and at != self._held_at:
+
+        oldest = min(checkpoints, key=age_sort_key, default=None)
+        if oldest is not None and oldest != self._held_at:
             self._held_at = None
-            manifest = catalog.read(at)
+            manifest = catalog.read(oldest)
             self._load_into_replicas(catalog.manifest_avoiding_damage(manifest, ()) or manifest)
-        self._held_at, holds = at, held is not None or at is not None
+        self._held_at = oldest
+
+        holds = held is not None or oldest is not None
         for replica in self.replicas:
             replica.replica.is_held = holds
         return holds
@@ -239,6 +245,7 @@ class WaitingProcess:
         if self._record.held is not None and self._record.held.checkpoint is None:
             self._notify_if_changed("weights", "nothing is served until publishing resumes")
             return False
+
         self._deletions = read_deletions(self._location)  # the replicas poll for later ones
         for number in range(plan.serve.replicas):
             self._add_replica(number)
@@ -253,6 +260,7 @@ class WaitingProcess:
             stop_replicas(self.replicas)
             del self.replicas[:], self._followers[:]
             return False
+
         # If another model was promoted, wait for it, so that the job's own model serves no request.
         while any(map(self._is_awaiting_live_model, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass

@@ -92,16 +92,16 @@ def free_resources_after_stop(
     """
     free = free_resources_by_node()
     held = _held_resources(job, beside, but)
-    found: dict[str, dict[str, float]] = {}
+    after_stop: dict[str, dict[str, float]] = {}
     for node in ray.nodes():
         if node["Alive"]:
-            now = free.get(node["NodeID"], {})
-            given = held[node["NodeID"]]
-            found[node["NodeID"]] = {
-                name: min(total, now.get(name, 0.0) + given[name])
+            free_now = free.get(node["NodeID"], {})
+            released = held[node["NodeID"]]
+            after_stop[node["NodeID"]] = {
+                name: min(total, free_now.get(name, 0.0) + released[name])
                 for name, total in node["Resources"].items()
             }
-    return found
+    return after_stop
 
 
 def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, float]]:
@@ -109,28 +109,32 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
 
     Ray reports free resources with a delay, so the result is capped by what all other groups leave.
     """
-    own = defaultdict[str, Counter[str]](Counter)
+    released = defaultdict[str, Counter[str]](Counter)
     others = defaultdict[str, Counter[str]](Counter)
     for group in live_groups():
-        held = own if group["name"] in groups else others
+        held = released if group["name"] in groups else others
         for number, bundle in group["bundles"].items():
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)
+
     free = free_resources_by_node()
-    return {
-        node: {
-            name: min(total - others[node][name], free[node].get(name, 0.0) + own[node][name])
-            for name, total in node_info["Resources"].items()
-        }
-        for node_info in ray.nodes()
-        if node_info["Alive"] and (node := node_info["NodeID"]) in free
-    }
+    available = {}
+    for node_info in ray.nodes():
+        node = node_info["NodeID"]
+        if node_info["Alive"] and node in free:
+            available[node] = {
+                name: min(
+                    total - others[node][name], free[node].get(name, 0.0) + released[node][name]
+                )
+                for name, total in node_info["Resources"].items()
+            }
+    return available
 
 
-def placement_difficulty(room: PlacementRequest) -> tuple[float, ...]:
+def placement_difficulty(request: PlacementRequest) -> tuple[float, ...]:
     """Return a sort key that is largest for the groups that are hardest to place."""
-    needs = room.needs
+    needs = request.needs
     scarce = len(needs.custom) + ("GPU" in needs.to_ray_bundle())
-    return scarce, room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
+    return scarce, request.apart == "required", needs.memory_bytes or 0, needs.num_cpus
 
 
 def unplaceable_groups(
@@ -149,15 +153,16 @@ def unplaceable_groups(
     ]
     wishes += [(None, request) for request in requests]
     wishes.sort(key=lambda wish: (wish[0] is not None, placement_difficulty(wish[1])), reverse=True)
+
     missing = []
-    for only, request in wishes:
-        allowed = [node for node in left if only in (None, node)]
+    for required_node, request in wishes:
+        allowed = [node for node in left if required_node in (None, node)]
         for bundle in request.bundles:
-            times, node = max(
+            fitting, node = max(
                 ((count_fitting_bundles(left[node], bundle), node) for node in allowed),
                 default=(0, ""),
             )
-            if times < 1:
+            if fitting < 1:
                 missing.append(request)
                 break
             left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
@@ -171,6 +176,7 @@ def can_autoscale() -> bool:
     # The reports of v2 do not distinguish manually started machines.
     if not is_autoscaler_v2() and not has_autoscaled_nodes(autoscaler_report() or {}):
         return False
+
     port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
     task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(is_fixed_size_cluster).remote(
         port

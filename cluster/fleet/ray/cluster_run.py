@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
 
 # The interval between polls, and the longer one after so many polls in which a job had no news.
-_POLL_S, _IDLE_POLL_S, _IDLE_POLLS = 0.25, 1.0, 8
+_POLL_S = 0.25
+_IDLE_POLL_S = 1.0
+_IDLE_POLLS = 8
 _POLL_DEADLINE_S = 10.0
 # Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
@@ -65,6 +67,7 @@ class ClusterRun:
         self._notify = notify
         self._step = step
         self._clock = clock
+
         # The coordinator's process ID, and how many of its messages have been passed on.
         self._message_cursor: tuple[str | None, int] = (None, 0)
         # The latest addresses of each service, by the start of the message that announces them.
@@ -91,6 +94,7 @@ class ClusterRun:
         lost_since_s: float | None = None
         examples = 0
         quiet_polls = 0
+
         while not stop.is_set():
             try:
                 poll = self._poll_coordinator()
@@ -110,6 +114,7 @@ class ClusterRun:
                 if lost_since_s is not None:
                     lost_since_s = None
                     self._notify("the coordinator is responding again")
+
                 if self._result is not None:
                     return poll
                 if self._handle_poll(poll, on_progress) and not hold:
@@ -117,8 +122,11 @@ class ClusterRun:
                     return poll
                 if isinstance(poll.failure, EventsDownError):
                     raise poll.failure
-                before, examples = examples, poll.progress.examples if poll.progress else -1
-                quiet_polls = quiet_polls + 1 if 0 <= before == examples and not poll.said else 0
+
+                before = examples
+                examples = poll.progress.examples if poll.progress else -1
+                is_quiet = examples >= 0 and examples == before and not poll.said
+                quiet_polls = quiet_polls + 1 if is_quiet else 0
             stop.wait(_POLL_S if quiet_polls < _IDLE_POLLS else _IDLE_POLL_S)
         return poll
 
@@ -143,6 +151,7 @@ class ClusterRun:
                 f"{self.job.name} could not be stopped cleanly, and will resume from its newest "
                 f"checkpoint next time: {error}"
             ) from error
+
         self.ended_elsewhere = outcome.is_handed_over
         self._has_finished = True
         return outcome
@@ -184,22 +193,24 @@ class ClusterRun:
     def _may_be_serving(self) -> bool:
         """Return whether any replica of this run may be serving requests."""
         try:
-            own = [replica for replica in find_replicas(self.job.name) if replica.run == self._run]
+            replicas = [
+                replica for replica in find_replicas(self.job.name) if replica.run == self._run
+            ]
         except RayError:  # the head is unreachable
             return True
         return any(
             replica.may_be_serving and (self.has_begun or replica.state is not None)
-            for replica in own
+            for replica in replicas
         )
 
     def _is_superseded(self) -> bool:
         """Return whether a newer run of the job has replaced this run or is replacing it."""
         name = self.job.name
-        found = find_coordinator(name)
-        if found is not None:
-            return bool(actor_id(found) != actor_id(self._coordinator))
-        own = (replica.state for replica in find_replicas(name) if replica.run == self._run)
-        return is_being_replaced(name) or any(state and state["is_behind"] for state in own)
+        coordinator = find_coordinator(name)
+        if coordinator is not None:
+            return bool(actor_id(coordinator) != actor_id(self._coordinator))
+        states = (replica.state for replica in find_replicas(name) if replica.run == self._run)
+        return is_being_replaced(name) or any(state and state["is_behind"] for state in states)
 
     def _raise_if_superseded(self) -> None:
         if self._is_superseded():
@@ -250,6 +261,7 @@ class ClusterRun:
             self._notify(message)
         before = self._message_cursor[1] if self._message_cursor[0] == poll.process else 0
         self._message_cursor = (poll.process, before + len(poll.said))
+
         if poll.step is not None:
             if poll.failure is not None:
                 self.failed = True
@@ -258,6 +270,7 @@ class ClusterRun:
                 self._reported_step = poll.step
                 self._step(poll.step)
             return False
+
         self.has_begun = True
         self._announce_addresses("ps-admin reaches this job at", poll.admin)
         self._announce_addresses("status page:", poll.page)

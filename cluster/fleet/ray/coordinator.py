@@ -73,7 +73,8 @@ _NOTIFY_S = 1.0
 # How often to refresh the shards' table statistics and the replicas' addresses.
 _POLL_S = 1.0
 _AGAIN_S = 2.0
-_LISTED_S, _LISTED_POLL_S = 60.0, 0.02
+_LISTED_S = 60.0
+_LISTED_POLL_S = 0.02
 # How long workers and replicas get to exit gracefully, including requests in flight.
 _END_S = 20.0
 # A thread that waits for the GIL wakes up this often, and a large job has a hundred such threads.
@@ -102,6 +103,7 @@ class CoordinatorActor:
         """
         set_up_process(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
+
         self._job = job
         self._plan = job.config()
         start_tracing(self._plan.tracing, job.name)
@@ -113,6 +115,7 @@ class CoordinatorActor:
         self._wanted = wanted
         self._messages: list[str] = []
         self._incidents = IncidentLog(self._clock)
+
         # Workers must see the inputs that this process lists.
         readers = (ray.get_runtime_context().get_node_id(), *paths.readers)
         self._factory = JobActorFactory(job, replace(paths, readers=readers), access, events, run)
@@ -122,6 +125,7 @@ class CoordinatorActor:
         self._fleet = RayFleet(
             job.name, self._plan.cluster, self._factory, spreader, self._clock, self._notify
         )
+
         self._running: RunningJob | None = None
         self._step: str | None = "starting"
         self._failure: Exception | None = None
@@ -193,6 +197,7 @@ class CoordinatorActor:
         if running is None:
             failure = self._failure or self._fleet.restart_failure()
             return JobPoll(self._process, self._step, messages, failure=failure)
+
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
@@ -264,6 +269,7 @@ class CoordinatorActor:
                     running.coordinator.stop(to_end=to_end)  # 1
                 except StoreError as error:
                     unsaved = str(error)
+
                 self._fleet.stop_restarting()  # needed even if the coordinator had already stopped
                 self._result = JobResult(  # 2
                     progress=running.result(ended=running.coordinator.is_finished),
@@ -272,6 +278,7 @@ class CoordinatorActor:
                     unsaved=unsaved,
                     is_handed_over=hands_over,
                 )
+
                 self._fleet.wait_for_exit(_END_S, but_replicas=hands_over)  # 3
                 self._fleet.stop_events_actor(_END_S)
                 running.stop_admin()
@@ -289,17 +296,18 @@ class CoordinatorActor:
     def _start_with_retries(self) -> None:
         """Start the job. A restarted coordinator retries until it succeeds."""
         with suppress(RayError):  # the job must start even if the head cannot report the cause
-            for cause in (
-                exit_causes([before]).values() if (before := swap_recorded_process()) else ()
-            ):
-                self._notify(f"the previous coordinator exited: {cause}")
+            predecessor = swap_recorded_process()
+            if predecessor is not None:
+                for cause in exit_causes([predecessor]).values():
+                    self._notify(f"the previous coordinator exited: {cause}")
+
         while not self._ended.is_set():
             try:
                 self._start()
             except Exception as error:
                 logger.exception("the coordinator could not start")
-                may_pass = self._is_successor and isinstance(error, PsError | SourceError)
-                if not may_pass or isinstance(error, NotSharedError):
+                may_be_transient = self._is_successor and isinstance(error, PsError | SourceError)
+                if not may_be_transient or isinstance(error, NotSharedError):
                     self._failure = _to_picklable_error(error)
                     return
                 self._notify(f"{error}; retrying")
@@ -329,6 +337,7 @@ class CoordinatorActor:
         self._paths.require("store", self._paths.store)
         for kind, path in self._job.local_inputs(reachable_events_address(self._factory.events)):
             self._paths.require(kind, path)
+
         self._fleet.start_events()  # 2
         self._step = "opening the source"
         self._plan = plan = self._job.plan(self._events_address)
@@ -344,6 +353,7 @@ class CoordinatorActor:
             is_current=self._is_live_coordinator,
         )
         self._factory.learned = TrainedModel(describe_model(coordinator.plan.shards))
+
         try:
             running = RunningJob(
                 coordinator, self._incidents, self._fleet.join_status, is_replaced=True
@@ -353,6 +363,7 @@ class CoordinatorActor:
                 self._fleet.adopt_existing_actors(_ADOPT_S)
             else:
                 self._wait_for_processes(coordinator, limit_s + _COMPILE_S)
+
             self._step = "restoring the shards"
             coordinator.start(OffsetRetirement(coordinator).step)  # 3
             # Otherwise no replica would appear to be serving until its next heartbeat.
@@ -366,6 +377,7 @@ class CoordinatorActor:
             coordinator.simulate_crash()
             coordinator.job.store.close()
             raise
+
         ports.release("admin")
         running.start_admin()  # 4
         running.mark_training_started()
@@ -377,9 +389,11 @@ class CoordinatorActor:
     def _is_live_coordinator(self) -> bool:
         """Return whether Ray considers this process the live coordinator. May block during startup."""
         until_s = self._clock.monotonic_s() + _LISTED_S
-        while (found := is_current_process()) is None and self._clock.monotonic_s() < until_s:
+        while True:
+            is_current = is_current_process()
+            if is_current is not None or self._clock.monotonic_s() >= until_s:
+                return bool(is_current)
             self._ended.wait(_LISTED_POLL_S)
-        return bool(found)
 
     def _wait_for_processes(self, coordinator: Coordinator, limit_s: float) -> None:
         """Wait for all processes. Raises ProcessStartError, or FencedError if the store was taken over."""
@@ -391,6 +405,7 @@ class CoordinatorActor:
                 coordinator.job.store.renew_lease()
             up = everybody - len(missing)
             self._step = f"starting processes: {up} of {everybody} are up (a machine's first start takes minutes)"
+
             for member in missing:
                 if member.is_broken:
                     raise ProcessStartError(member.name, member.fault or "its process exited")

@@ -33,7 +33,10 @@ def kill_job_actors(
     job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
 ) -> None:
     """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
-    kept = {replica.name for replica in but} | ({events_name(job)} if keeps_events else set())
+    kept = {replica.name for replica in but}
+    if keeps_events:
+        kept.add(events_name(job))
+
     until_s = clock.monotonic_s() + _GONE_S
     pause = threading.Event()
     while names := [name for name in actor_names(job) if name not in kept]:
@@ -45,6 +48,7 @@ def kill_job_actors(
                 f"could not stop {', '.join(names)}; check their machines with: ray status"
             )
         pause.wait(_POLL_S)
+
     last = max((replica.number for replica in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
     groups = [name for name in job_groups(job) if name not in needed]
@@ -55,13 +59,12 @@ def kill_job_actors(
 
 def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
-    old = (
-        [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]
-        if run
-        else []
-    )
+    old = []
+    if run:
+        old = [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]
     keeps_events = bool(old) and _is_accepting_events(job)
     kill_job_actors(job, clock, but=old, keeps_events=keeps_events)
+
     if old:
         events = ", and events are still accepted" if keeps_events else ""
         notify(
@@ -74,12 +77,14 @@ def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) ->
 def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -> None:
     """Drain the replicas and kill the workers beyond these numbers, and free their resources."""
     retire_replicas([replica for replica in find_replicas(job) if replica.number >= replicas])
+
     prefix = member_name(job, "worker-")
     # A worker and its group have the same name, and either may exist without the other.
     of_workers = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
     groups = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
     for name in groups:
         kill_actor(name)
+
     groups += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
     release_groups(job, groups)
     wait_until_released(groups, clock)
@@ -87,9 +92,9 @@ def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -
 
 def _is_accepting_events(job: str) -> bool:
     try:
-        taking: bool = call_actor(
+        is_open: bool = call_actor(
             "the events service", find_actor(events_name(job)), "is_open", _CALL_TIMEOUT_S
         )
     except ShardUnavailableError:
         return False
-    return taking
+    return is_open

@@ -87,6 +87,7 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     written_s = _ask_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
     chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
     [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]
+
     offered = node["Resources"]
     if any(offered.get(name, 0.0) < amount for name, amount in needs.to_ray_bundle().items()):
         raise RunError(
@@ -94,6 +95,7 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
             f"the events service ({format_resources(needs.to_ray_bundle())}); lower cluster.resources.events, or "
             "move the folder to another machine"
         )
+
     ip = node["NodeManagerAddress"]
     place = EventsPlace(node_name(node), _events_address(plan.events, ip), ip, secrets.token_hex(8))
     for other in _live_nodes():
@@ -106,8 +108,8 @@ def last_written_node(written_s: Mapping[str, float | None], here: str) -> str |
 
     Older streams on other machines are copies or leftovers.
     """
-    found = {node: at_s for node, at_s in written_s.items() if at_s is not None}
-    return max(found, key=lambda node: (found[node], node == here), default=None)
+    times_s = {node: at_s for node, at_s in written_s.items() if at_s is not None}
+    return max(times_s, key=lambda node: (times_s[node], node == here), default=None)
 
 
 def _events_address(events: EventsServiceSection | None, ip: str) -> str | None:
@@ -140,12 +142,12 @@ def _ask_nodes(
         raise RunError(
             f"could not check every machine of the cluster for {folder}: {first_line(error)}"
         ) from error
-    return {node["NodeID"]: at_s for node, at_s in zip(nodes, answers, strict=True)}
+    return {node["NodeID"]: result for node, result in zip(nodes, answers, strict=True)}
 
 
 def _last_write_s(folder: str) -> float | None:
-    found = [path.stat().st_mtime for path in Path(folder).rglob("*") if path.is_file()]
-    return max(found, default=None)
+    times_s = [path.stat().st_mtime for path in Path(folder).rglob("*") if path.is_file()]
+    return max(times_s, default=None)
 
 
 def _find_node_with_capacity(needs: ResourcesSection, here: str, timeout_s: float) -> str:
@@ -158,14 +160,14 @@ def _find_node_with_capacity(needs: ResourcesSection, here: str, timeout_s: floa
     )
     response = request.remote()
     try:
-        found: str = ray.get(response, timeout=timeout_s)
+        node_id: str = ray.get(response, timeout=timeout_s)
     except GetTimeoutError as error:
         ray.cancel(response, force=True)
         wanted = f"events service: {format_resources(needs.to_ray_bundle())}"
         raise ClusterTooSmallError(timeout_s, [wanted], free_resources()) from error
-    return found
+    return node_id
 
 
 def _current_node_id() -> str:
-    found: str = ray.get_runtime_context().get_node_id()
-    return found
+    node_id: str = ray.get_runtime_context().get_node_id()
+    return node_id

@@ -18,7 +18,8 @@ _POLL_S = 2.0
 _DIAL_S = 2.0
 _NOTIFY_S = 5.0
 # How long Ray's processes wait for the head. cluster/ray.env raises it.
-_RECONNECT, _RECONNECT_DEFAULT_S = "RAY_gcs_rpc_server_reconnect_timeout_s", 60
+_RECONNECT = "RAY_gcs_rpc_server_reconnect_timeout_s"
+_RECONNECT_DEFAULT_S = 60
 # The command exits after this fraction of that time, before Ray kills it.
 _WAITED_SHARE = 0.75
 # The exit code of a failed run (cli.exit_codes). Calls pending in Ray cannot be waited for.

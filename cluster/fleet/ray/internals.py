@@ -46,8 +46,12 @@ def hide_unpickling_errors() -> Iterator[None]:
     Ray then builds the handle from the method names, which is enough to call the actor. Such a handle rejects
     positional arguments, so a command must pass keywords to a job that it did not start.
     """
+
+    def hide(record: logging.LogRecord) -> bool:
+        return "Failed to load actor class" not in record.getMessage()
+
     loader = logging.getLogger("ray._private.function_manager")
-    loader.addFilter(hide := lambda record: "Failed to load actor class" not in record.getMessage())
+    loader.addFilter(hide)
     try:
         yield
     finally:
@@ -65,8 +69,8 @@ def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
         import ray
 
         return {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-    found: Mapping[str, Mapping[str, float]] = free()
-    return found
+    resources: Mapping[str, Mapping[str, float]] = free()
+    return resources
 
 
 class ActorProcess(NamedTuple):
@@ -95,8 +99,8 @@ def live_actors() -> Mapping[str, ActorProcess]:
 def actor_process(handle: object) -> ActorProcess | None:
     """Return the process of an actor, or None if it is not running."""
     actors = _private_attr("ray._private.state", "actors", _WITHOUT_CAUSE)
-    own = actor_id(handle)
-    actor = {} if actors is None or own is None else actors(actor_id=own.hex())
+    identifier = actor_id(handle)
+    actor = {} if actors is None or identifier is None else actors(actor_id=identifier.hex())
     is_alive = actor.get("State") == "ALIVE"
     return ActorProcess(actor["Address"]["NodeID"], actor["Pid"]) if is_alive else None
 
@@ -106,6 +110,7 @@ def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
     state = _private_attr("ray._private.state", "state", _WITHOUT_CAUSE)
     record = _private_attr("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
     kinds = _private_attr("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
+
     try:
         table = state._connect_and_get_accessor().get_worker_table()  # noqa: SLF001
         # PIDs are reused, so the latest process with each PID counts.
@@ -135,10 +140,11 @@ def is_current_process() -> bool | None:
         "ray._private.state", "actors", "a coordinator that Ray has declared dead may still act"
     )
     context = ray.get_runtime_context()
-    own = context.get_actor_id()
-    if actors is None or own is None:
+    identifier = context.get_actor_id()
+    if actors is None or identifier is None:
         return True
-    actor = actors(actor_id=own)
+
+    actor = actors(actor_id=identifier)
     if actor.get("State", "DEAD") == "DEAD":
         return False
     if actor["State"] != "ALIVE":
@@ -161,13 +167,13 @@ def node_preference_options(node_id: str) -> dict[str, str]:
 
 def actor_id(handle: object) -> Any:
     """Return a Ray actor's ID. The ID survives restarts, but a new actor with the same name gets a new ID."""
-    found = getattr(handle, "_actor_id", None)
-    if found is None:
+    identifier = getattr(handle, "_actor_id", None)
+    if identifier is None:
         _warn_missing(
             "ActorHandle._actor_id",
             "a command that missed the end of its run may follow the next run",
         )
-    return found
+    return identifier
 
 
 def is_autoscaler_v2() -> bool:
@@ -182,8 +188,8 @@ def autoscaler_report() -> Mapping[str, Any] | None:
     without = "the job does not wait for an autoscaler to add machines"
     key = _private_attr("ray._private.ray_constants", "DEBUG_AUTOSCALING_STATUS", without)
     value_of = _private_attr("ray.experimental.internal_kv", "_internal_kv_get", without)
-    found = None if key is None or value_of is None else value_of(key)
-    return None if found is None else dict(json.loads(found))
+    stored = None if key is None or value_of is None else value_of(key)
+    return None if stored is None else dict(json.loads(stored))
 
 
 def save_process_counts(workers: int, replicas: int) -> None:
@@ -212,8 +218,8 @@ def _kv_put(what: str, values: list[Any], without: str) -> None:
 
 def _kv_get(what: str, without: str) -> list[Any] | None:
     value_of = _private_attr("ray.experimental.internal_kv", "_internal_kv_get", without)
-    found = None if value_of is None else value_of(_kv_key(what))
-    return None if found is None else list(json.loads(found))
+    stored = None if value_of is None else value_of(_kv_key(what))
+    return None if stored is None else list(json.loads(stored))
 
 
 def _kv_key(what: str) -> str:
@@ -238,7 +244,8 @@ def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
     """Give the raylet its agents' ports, for which it waits only 15 s. Return a check of whether Ray took them."""
     module = "ray._private.services"
     without = "Ray may fail to start on a busy machine"
-    if (start := _private_attr(module, "start_ray_process", without)) is None:
+    start = _private_attr(module, "start_ray_process", without)
+    if start is None:
         return lambda: False
     replaced: list[str] = []
 
@@ -248,6 +255,7 @@ def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
         if command[0].endswith("raylet") and not replaced:
             _warn_missing("option for its agent's port", without)
         command = [option.sub(str(runtime_env_port), word) for word in command]
+
         if command[0].endswith("raylet") and "--metrics-agent-port=0" in command:
             # The dashboard's agent is not needed, but the raylet requires a process in its place.
             unused = ("metrics-agent-port", "metrics_export_port", "dashboard_agent_listen_port")
@@ -294,6 +302,7 @@ def suppress_ray_messages() -> Iterator[None]:
     if printer is None:
         yield
         return
+
     worker = import_module("ray._private.worker")
     setattr(worker, name, lambda *_, **__: None)
     try:

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from trilith.job.plan import JobConfig
     from trilith.ps.store.resume import ResumeSpec
 
-_CALL_TIMEOUT_S, _RESTART_S = 10.0, 60.0
+_CALL_TIMEOUT_S = 10.0
+_RESTART_S = 60.0
 
 
 @contextmanager

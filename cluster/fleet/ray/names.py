@@ -35,8 +35,8 @@ def replica_name(job: str, number: int, run: int) -> str:
 
 def parse_replica_name(job: str, name: str) -> tuple[int, int] | None:
     """Parse a replica's number and run from an actor name, or return None for other actors."""
-    found = re.fullmatch(re.escape(job) + r"\.replica-(\d+)(?:\.(\d+))?", name)
-    return None if found is None else (int(found[1]), int(found[2] or 0))
+    match = re.fullmatch(re.escape(job) + r"\.replica-(\d+)(?:\.(\d+))?", name)
+    return None if match is None else (int(match[1]), int(match[2] or 0))
 
 
 def replica_group_name(job: str, first: int) -> str:
@@ -46,8 +46,8 @@ def replica_group_name(job: str, first: int) -> str:
 
 def parse_group_first_replica(job: str, name: str) -> int | None:
     """Parse the first replica number from a placement group's name, or return None for other groups."""
-    found = re.fullmatch(re.escape(job) + r"\.replicas(?:-from-(\d+))?", name)
-    return None if found is None else int(found[1] or 0)
+    match = re.fullmatch(re.escape(job) + r"\.replicas(?:-from-(\d+))?", name)
+    return None if match is None else int(match[1] or 0)
 
 
 def replacement_lock_name(job: str) -> str:

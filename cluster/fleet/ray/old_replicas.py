@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -52,17 +52,24 @@ class FoundReplica:
 
 def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]:
     """Return a job's replicas and their current state, optionally excluding one run."""
-    actors = [
-        (name, *found, handle)
-        for name in actor_names(job)
-        if (found := parse_replica_name(job, name)) is not None and found[1] != but_run
-        if (handle := find_actor(name)) is not None
-    ]
-    requested = {
-        name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "standing")
+    replicas = []
+    for name in actor_names(job):
+        parsed = parse_replica_name(job, name)
+        if parsed is None:
+            continue
+        number, run = parsed
+        handle = None if run == but_run else find_actor(name)
+        if handle is not None:
+            replicas.append(FoundReplica(name, number, run, handle, state=None))
+
+    # The method `standing` returns the state. An actor that runs older code may lack it.
+    calls = {
+        replica.name: replica.handle.standing.remote()
+        for replica in replicas
+        if hasattr(replica.handle, "standing")
     }
-    answers = _collect_actor_results(requested, _CALL_TIMEOUT_S)
-    return [FoundReplica(*actor, answers.get(actor[0])) for actor in actors]
+    states = _collect_actor_results(calls, _CALL_TIMEOUT_S)
+    return [replace(replica, state=states.get(replica.name)) for replica in replicas]
 
 
 def detach_replicas(replicas: Sequence[FoundReplica]) -> None:
@@ -112,6 +119,7 @@ class ReplicaTakeover:
         if not find_replicas(self._name, but_run=self._run):
             return  # an earlier coordinator has already done it
         self._wait_until_serving(job)
+
         with self._retire_lock:
             if self._closed.is_set():
                 return
@@ -119,7 +127,8 @@ class ReplicaTakeover:
             retire_replicas(old)
             groups = replica_groups(self._name).items()
             release_groups(
-                self._name, [name for name, of in groups if of.start >= job.fleet.replicas]
+                self._name,
+                [name for name, numbers in groups if numbers.start >= job.fleet.replicas],
             )
         self._notify(
             f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
@@ -139,10 +148,12 @@ class ReplicaTakeover:
             missing = set(range(job.fleet.replicas)) - serving
             if not missing:
                 return
+
             for number in sorted(missing - reported):
                 status = statuses.get(number)
                 fault = None if status is None else status.last_error
-                if (status and status.ready and fault) or self._clock.monotonic_s() >= late_s:
+                is_failing = status is not None and status.ready and bool(fault)
+                if is_failing or self._clock.monotonic_s() >= late_s:
                     reported.add(number)
                     why = f" ({fault})" if fault else ""
                     self._notify(
@@ -154,10 +165,10 @@ def _collect_actor_results(requested: Mapping[str, ObjectRef], deadline_s: float
     """Return the results that arrive in time, by actor name, and log the other calls."""
     if requested:
         ray.wait([*requested.values()], num_returns=len(requested), timeout=deadline_s)
-    answers = {}
+    results = {}
     for name, call in requested.items():
         try:
-            answers[name] = ray.get(call, timeout=_POLL_S)
+            results[name] = ray.get(call, timeout=_POLL_S)
         except RayError as error:
             logger.warning("%s does not respond: %s", name, ray_error_reason(error))
-    return answers
+    return results

@@ -122,7 +122,7 @@ def replica_placements(
 
 def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementRequest]:
     """Merge the requests for the same kind of process, for messages."""
-    kinds = (list(same) for _, same in groupby(requests, key=lambda room: room.what))
+    kinds = (list(same) for _, same in groupby(requests, key=lambda request: request.what))
     return [
         replace(same[0], processes=sum(request.processes for request in same)) for same in kinds
     ]
@@ -130,11 +130,12 @@ def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementReques
 
 def replica_groups(job: str) -> dict[str, range]:
     """Return the job's existing replica groups by name, each with the replica numbers that it holds."""
-    return {
-        group["name"]: range(first, first + len(group["bundles"]))
-        for group in live_groups()
-        if (first := parse_group_first_replica(job, group["name"])) is not None
-    }
+    groups = {}
+    for group in live_groups():
+        first = parse_group_first_replica(job, group["name"])
+        if first is not None:
+            groups[group["name"]] = range(first, first + len(group["bundles"]))
+    return groups
 
 
 def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
@@ -148,13 +149,13 @@ def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
     ]
 
 
-def matches_existing_group(room: PlacementRequest) -> bool:
+def matches_existing_group(request: PlacementRequest) -> bool:
     """Return False if a placement group with this name exists but has different resources or strategy."""
     return all(
-        group["bundles"][0] == room.bundles[0]
-        and (group["strategy"] == _STRATEGY["required"]) == (room.apart == "required")
+        group["bundles"][0] == request.bundles[0]
+        and (group["strategy"] == _STRATEGY["required"]) == (request.apart == "required")
         for group in live_groups()
-        if group["name"] == room.name
+        if group["name"] == request.name
     )
 
 
@@ -182,6 +183,7 @@ def reserve_groups(
     groups: list[tuple[PlacementRequest, PlacementGroup]] = []
     if requests and requests[0].preferred_node is not None:
         _wait_for_preferred_node(requests[0], clock)
+
     try:
         for request in requests:
             if request.name not in existing:
@@ -199,26 +201,30 @@ def reserve_groups(
         raise
 
 
-def _wait_for_preferred_node(room: PlacementRequest, clock: Clock) -> None:
+def _wait_for_preferred_node(request: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
     until_s = clock.monotonic_s() + _RELEASE_S
     pause = threading.Event()
-    while clock.monotonic_s() < until_s and room.preferred_node not in _nodes_with_capacity(
-        room.bundles[0]
-    ):
+    while clock.monotonic_s() < until_s:
+        if request.preferred_node in _nodes_with_capacity(request.bundles[0]):
+            return
         pause.wait(_POLL_S)
 
 
 def _nodes_with_capacity(bundle: Mapping[str, float]) -> list[str]:
     """Return the IDs of the machines on which these resources are free."""
     nodes = free_resources_by_node().items()
-    return [node for node, free in nodes if all(free.get(r, 0.0) >= n for r, n in bundle.items())]
+    return [
+        node
+        for node, free in nodes
+        if all(free.get(name, 0.0) >= amount for name, amount in bundle.items())
+    ]
 
 
-def _strategy_options(room: PlacementRequest) -> dict[str, Any]:
-    if room.preferred_node is None:
-        return {"strategy": _STRATEGY[room.apart]}
-    return {"strategy": "STRICT_PACK", **node_preference_options(room.preferred_node)}
+def _strategy_options(request: PlacementRequest) -> dict[str, Any]:
+    if request.preferred_node is None:
+        return {"strategy": _STRATEGY[request.apart]}
+    return {"strategy": "STRICT_PACK", **node_preference_options(request.preferred_node)}
 
 
 def _wait_for_groups(
@@ -238,20 +244,23 @@ def _wait_for_groups(
         if waited_s >= timeout_s:
             wanted = [str(request) for request in missing]
             raise ClusterTooSmallError(timeout_s, wanted, free_resources(), num_cpus)
+
         if waited_s >= _NOTIFY_AFTER_S and not reported:
             reported = True
             names = ", ".join(request.what for request in missing)
             notify(f"waiting up to {timeout_s:g} s for resources for {names}")
         if on_wait is not None:
             on_wait(missing)
+
         # Wait for the groups in order.
-        if waiting[0][1].wait(min(_ROUND_S, timeout_s - waited_s)):
+        _, first_group = waiting[0]
+        if first_group.wait(min(_ROUND_S, timeout_s - waited_s)):
             waiting.pop(0)
 
 
-def group_node_id(room: str) -> str:
+def group_node_id(name: str) -> str:
     """Return the ID of the node that holds a placement group's first bundle. Raises ValueError."""
-    node_id: str = placement_group_table(get_placement_group(room))["bundles_to_node_id"][0]
+    node_id: str = placement_group_table(get_placement_group(name))["bundles_to_node_id"][0]
     return node_id
 
 

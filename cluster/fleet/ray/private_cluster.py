@@ -30,7 +30,8 @@ from trilith.cluster.fleet.ray import internals
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_START_S, _STOP_S = 180, 30
+_START_S = 180
+_STOP_S = 30
 # Ray's CPUs are only reservations. This many let any job that fits one machine start, scale and reshard.
 _NUM_CPUS = 256
 # A socket's path has at most 103 bytes, and Ray adds about 80 to that of the temporary directory.

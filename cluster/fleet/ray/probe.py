@@ -41,6 +41,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     location = open_location(store)
     ensure_identity(location, clock.now_us())
     marker = write_marker(location)
+
     cloudpickle.register_pickle_by_value(node_check)
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
@@ -57,6 +58,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     finally:
         remove_marker(location, marker)
         cloudpickle.unregister_pickle_by_value(node_check)
+
     # Ray lists a machine as alive for several seconds after it has left, and then fails its check.
     alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
     requested = {ref: node for ref, node in requested.items() if node["NodeID"] in alive}
@@ -70,6 +72,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     ]
     for ref in late:
         ray.cancel(ref, force=True)
+
     for ref in requested.keys() & ready:
         name = node_name(requested[ref])
         try:
@@ -82,6 +85,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
         elif has_marker and (fault := response["store_fault"]):
             message = f"does not share the job's store {location.url} ({fault}); {STORE_ADVICE}"
             faults.append(NodeFault(name, message))
+
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
     return [node["NodeID"] for node in requested.values()]
@@ -118,9 +122,9 @@ def _code_fault(response: Mapping[str, Any]) -> str | None:
         return f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"
     if response["fingerprint"] != code_fingerprint():
         other = format_fingerprint(response["fingerprint"])
-        own = format_fingerprint(code_fingerprint())
+        local = format_fingerprint(code_fingerprint())
         return (
-            f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
+            f"runs different code: {other}, but this machine runs {local}. Install the same wheel on "
             "every machine"
         )
     return None

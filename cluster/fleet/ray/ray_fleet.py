@@ -105,6 +105,7 @@ class RayFleet:
         self._watch = ActorWatcher(clock, notify, plan.hang_timeout_s, plan.start_timeout_s)
         self._lock = threading.Lock()
         self._scale_lock = threading.Lock()
+
         self._instances: list[tuple[ActorInstance, ...]] = []
         self._rows_bytes: dict[int, int | None] = {}
         workers, replicas = load_process_counts() or (plan.workers, plan.replicas or 0)
@@ -124,10 +125,10 @@ class RayFleet:
             if self._watch.actor_fault(member) is not None:
                 continue  # the call would only time out
             with suppress(PsError):
-                found: JoinStatus | None = call_actor(
+                status: JoinStatus | None = call_actor(
                     member.name, member.handle, "joining", _JOINED_S
                 )
-                return found
+                return status
         return None
 
     def stop_events_actor(self, timeout_s: float) -> None:
@@ -184,11 +185,12 @@ class RayFleet:
 
     def describe_capacity(self, shards: int) -> str | None:
         requests = self._new_shard_placements(shards)
-        if requests and (
-            awaited := check_capacity(self._job, "shards", requests, self._ungrouped_resources())
-        ):
+        if not requests:
+            return None
+        awaited = check_capacity(self._job, "shards", requests, self._ungrouped_resources())
+        if awaited:
             return f"there is no capacity yet for {describe_requests(requests)}; {describe_free()}; {awaited}"
-        return f"there is capacity for {describe_requests(requests)}" if requests else None
+        return f"there is capacity for {describe_requests(requests)}"
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         with self._lock:
@@ -227,20 +229,22 @@ class RayFleet:
                 "the replicas share one reservation, which Ray cannot resize; stop the job, and "
                 "start it with cluster.replicas_apart: preferred or with the new number of replicas"
             )
+
         with self._scale_lock:
-            save_process_counts(
-                self.workers, self.replicas
-            )  # so that a successor cleans up after a crash
+            # A successor cleans up after a crash only if these numbers were saved.
+            save_process_counts(self.workers, self.replicas)
             requests = worker_placements(job, plan)[self.workers :]
             requests += replica_placements(job, plan, replica_groups(job))
             self._reserve("processes", requests, deadline_s, requested)
+
         all_workers = self._workers + self._new_workers(range(self.workers, workers))
         all_replicas = self._replicas + self._new_replicas(range(self.replicas, replicas))
         added = all_workers[self.workers :] + all_replicas[self.replicas :]
 
         def commit() -> None:
             save_process_counts(workers, replicas)
-            self._workers, self._replicas = all_workers[:workers], all_replicas[:replicas]
+            self._workers = all_workers[:workers]
+            self._replicas = all_replicas[:replicas]
 
         try:
             self._watch.add(added)
@@ -296,7 +300,9 @@ class RayFleet:
 
     def request_heartbeat(self) -> None:
         """Wake the workers, which may be resting. Other heartbeats keep their intervals."""
-        for member in () if is_throttled(self.workers) else self._workers:
+        if is_throttled(self.workers):
+            return
+        for member in self._workers:
             if member.process is not None:
                 with suppress(PsError):
                     submit_call(member.name, member.handle, "nudge")
@@ -339,11 +345,11 @@ class RayFleet:
                 for member in members
                 if member.process and member.name.startswith("replica-")
             ]
-            if (
-                rows := sum(member.greeting.status.rows for member in up)
-            ) > most_rows:  # still loading
+            rows = sum(member.greeting.status.rows for member in up)
+            if rows > most_rows:  # the replicas are still loading
                 until_s = self._clock.monotonic_s() + deadline_s
                 most_rows = rows
+
             is_hopeless = self._watch.is_closed or any(member.is_broken for member in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(
@@ -441,23 +447,25 @@ class RayFleet:
     def _watched_actor(
         self,
         name: str,
-        crew: Callable[[Any], tuple[type, tuple[Any, ...]]],
-        who: Any,
+        make_spec: Callable[[Any], tuple[type, tuple[Any, ...]]],
+        member: Any,
         needs: ResourcesSection,
-        room: str,
+        group: str,
         bundle: int,
         actor: str | None = None,
     ) -> WatchedActor:
-        called = actor or member_name(self._job, name)
+        actor_name = actor or member_name(self._job, name)
         return WatchedActor(
-            name, called, lambda: make_member_actor(called, *crew(who), needs, room, bundle)
+            name,
+            actor_name,
+            lambda: make_member_actor(actor_name, *make_spec(member), needs, group, bundle),
         )
 
 
 def _reserved_shard_count(job: str) -> int:
     pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
-    found = (pattern.fullmatch(name) for name in job_groups(job))
-    return max((int(match[1]) + 1 for match in found if match), default=0)
+    matches = (pattern.fullmatch(name) for name in job_groups(job))
+    return max((int(match[1]) + 1 for match in matches if match), default=0)
 
 
 def _describe_unstarted(missing: Sequence[WatchedActor]) -> str:

@@ -74,15 +74,21 @@ class SharedPaths:
         """Check that this machine sees the same files at a path or URL as the job's other machines."""
         if url in self._proven:
             return
+
         is_own_store = url == self.store
         if is_own_store and ray.get_runtime_context().get_node_id() in self.machines:
             faults: list[str] | None = []
         else:
             faults = self._ask_witness(kind, url)
+
         # Also look for the store's identity file, because this machine or the witness may have lost its mount since
         # the job was launched.
-        if is_own_store and not faults and (location := open_unchecked(url)).is_local:
-            faults = [fault] if (fault := marker_fault(location, IDENTITY)) else faults
+        if is_own_store and not faults:
+            location = open_unchecked(url)
+            fault = marker_fault(location, IDENTITY) if location.is_local else None
+            if fault:
+                faults = [fault]
+
         if faults:
             raise NotSharedError(
                 f"{this_node_name()} does not share the job's {kind} {redact_url(url)} ({faults[0]}); "
@@ -98,16 +104,21 @@ class SharedPaths:
         """
         alive = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
         heads = [node_id for node_id, node in alive.items() if _HEAD in node["Resources"]]
-        wanted = (*(() if kind == "store" else self.readers), *self.machines, *heads)
+        preferred = [*self.machines, *heads]
+        if kind != "store":
+            preferred = [*self.readers, *preferred]
         here = ray.get_runtime_context().get_node_id()
-        if (chosen := next((node_id for node_id in wanted if node_id in alive), here)) == here:
+        chosen = next((node_id for node_id in preferred if node_id in alive), here)
+        if chosen == here:
             return []
+
         from trilith.cluster.fleet.ray.actors import make_path_checker  # slow to import
 
         witness = make_path_checker(self.job, Witness, chosen)
         where = f"the check of {redact_url(url)}"
         try:
-            if not (offered := call_actor(where, witness, "offer", _CALL_S, kind, url)):
+            offered = call_actor(where, witness, "offer", _CALL_S, kind, url)
+            if not offered:
                 return None
             missed = _missing_files(kind, url, offered)
             return list(call_actor(where, witness, "withdraw", _CALL_S, kind, url, offered, missed))

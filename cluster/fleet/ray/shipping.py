@@ -70,7 +70,9 @@ class JobText:
         text = job_file.read_text(encoding="utf-8")
         base = read_base_model_source(job)
         variables = [*referenced_variables(text), *token_env_variables(job.settings)]
-        variables += () if base is None else referenced_variables(base.text)
+        if base is not None:
+            variables += referenced_variables(base.text)
+
         store = _absolute_url(store)
         init_from = _absolute_url(init_from)
         shipped = cls(
@@ -103,12 +105,16 @@ class JobText:
         from trilith.job.opening.source import is_events_stream
 
         job = self._parse()
-        events = events_at and resolve_events_section(job)
+        events = resolve_events_section(job) if events_at else None
         stages = job.settings.stages
+
         inputs: list[tuple[PathKind, str]] = []
         for section in (job.settings.source, stages and stages.history, stages and stages.items):
             written = getattr(section, "path", None)
-            if written is None or "://" in (path := url_or_path(written, job.document.folder)):
+            if written is None:  # the section is absent, or its kind of source has no path
+                continue
+            path = url_or_path(written, job.document.folder)
+            if "://" in path:
                 continue
             if not isinstance(section, EmbeddedLogSource):
                 inputs.append(("input", path))
@@ -127,6 +133,7 @@ class JobText:
         spread = self.spread
         if spread.replicas is None and job.settings.cluster.replicas is None:
             spread = replace(spread, replicas=job.settings.serve.replicas if self.serve else 0)
+
         config = resolver(
             job,
             store=self.store,

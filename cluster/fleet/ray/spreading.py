@@ -81,16 +81,18 @@ class Spreader:
     ) -> Layout | None:
         """Return the layout that best separates the copies, or None if the groups do not fit."""
         # Copies choose one after another, so that each machine gets as many replicas.
-        by_copy = sorted(requests, key=lambda room: self._placed_process(room.name, 0, ""))
+        by_copy = sorted(requests, key=lambda request: self._placed_process(request.name, 0, ""))
         by_demand = sorted(by_copy, key=placement_difficulty, reverse=True)
         # Replicas that choose first are surely apart, but may leave no machine for a large process.
         replicas_first = sorted(
-            by_demand, key=lambda room: parse_group_first_replica(self._job, room.name) is None
+            by_demand,
+            key=lambda request: parse_group_first_replica(self._job, request.name) is None,
         )
-        found = (
+
+        layouts = (
             self._simulate_placement(order, free, placed) for order in (replicas_first, by_demand)
         )
-        return min(filter(None, found), key=attrgetter("crowded"), default=None)
+        return min(filter(None, layouts), key=attrgetter("crowded"), default=None)
 
     def reserve(
         self,
@@ -110,9 +112,12 @@ class Spreader:
         held = job_groups(self._job)
         requests = [request for request in requests if request.name not in held]
         names = {request.name for request in requests}
-        machines, quiet_s = set(free_resources_by_node()), clock.monotonic_s()
-        until_s = quiet_s + timeout_s
-        quiet_s += _JOIN_S if len(machines) > machines_before else 0.0
+
+        # Until `settled_s`, further machines may join, so a layout with colocated copies is not final.
+        machines = set(free_resources_by_node())
+        began_s = clock.monotonic_s()
+        until_s = began_s + timeout_s
+        settled_s = began_s + _JOIN_S if len(machines) > machines_before else began_s
 
         def plan_layout() -> Layout | None:
             return self.layout(
@@ -123,11 +128,17 @@ class Spreader:
         may_improve = layout is None
 
         def reconsider_layout(missing: Sequence[PlacementRequest]) -> None:
-            nonlocal machines, quiet_s, layout, may_improve
+            """Raise _BetterLayoutError if new machines fit the `missing` groups, or separate more copies."""
+            nonlocal machines, settled_s, layout, may_improve
             if missing:
                 on_wait(missing)
-            if (now := set(free_resources_by_node())) - machines:
-                machines, quiet_s, may_improve = now, clock.monotonic_s() + _JOIN_S, True
+
+            present = set(free_resources_by_node())
+            if present - machines:
+                machines = present
+                settled_s = clock.monotonic_s() + _JOIN_S
+                may_improve = True
+
             better = plan_layout() if may_improve and clock.monotonic_s() < until_s else None
             if better and (missing or better.crowded < count_colocated(self.placed_processes())):
                 layout = better
@@ -142,7 +153,7 @@ class Spreader:
                 )
                 while count_colocated(self.placed_processes()):
                     reconsider_layout(())
-                    if clock.monotonic_s() >= min(quiet_s, until_s):
+                    if clock.monotonic_s() >= min(settled_s, until_s):
                         break
                     threading.Event().wait(_POLL_S)
                 break
@@ -163,19 +174,24 @@ class Spreader:
         left = {node: dict(amounts) for node, amounts in free.items()}
         copies = Counter(placed)
         replicas = Counter(process.node for process in placed if process.role == "replica")
+
         chosen = []
         for request in requests:
             allowed = set(left)
             for number, bundle in enumerate(request.bundles):
                 process = self._placed_process(request.name, number, "")
                 is_replica = process.role == "replica"
-                ranked = [
-                    (copies[process._replace(node=node)], is_replica * replicas[node], -times, node)
-                    for node in allowed
-                    if (times := count_fitting_bundles(left[node], bundle)) > 0
-                ]
+                ranked = []
+                for node in allowed:
+                    fitting = count_fitting_bundles(left[node], bundle)
+                    if fitting > 0:
+                        other_replicas = replicas[node] if is_replica else 0
+                        ranked.append(
+                            (copies[process._replace(node=node)], other_replicas, -fitting, node)
+                        )
                 if not ranked:
                     return None
+
                 node = min(ranked)[-1]
                 left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
                 copies[process._replace(node=node)] += 1
@@ -184,12 +200,14 @@ class Spreader:
                     allowed.remove(node)
             is_steered = request.processes == 1 and request.apart == "preferred"
             chosen.append(replace(request, preferred_node=node) if is_steered else request)
+
         # Ray spreads the other groups itself, over the capacity that remains.
-        chosen.sort(key=lambda room: room.preferred_node is None)
+        chosen.sort(key=lambda request: request.preferred_node is None)
         return Layout(count_colocated([*copies.elements()]), chosen)
 
     def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
-        if (first := parse_group_first_replica(self._job, group)) is not None:
+        first = parse_group_first_replica(self._job, group)
+        if first is not None:
             return Placed(node, "replica", str((first + bundle) % self._parts))
         role, _, number = group.removeprefix(f"{self._job}.").partition("-")
         return Placed(node, role, number)

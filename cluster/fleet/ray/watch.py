@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # How long a round waits for events. This also bounds the delay until a new actor is noticed.
-_ROUND_S, _ALL_UP_ROUND_S = 0.1, 0.25
+_ROUND_S = 0.1
+_ALL_UP_ROUND_S = 0.25
 # Ray needs over a second to restart a process, and calls fail immediately until then.
 _AGAIN_S = 0.1
 # An actor whose constructor failed is likely to fail again.
@@ -52,7 +53,8 @@ _LATE_S = 2.0
 _BEGIN_S = 300.0
 # A process that hangs again after a restart may only lack CPU, which restarts make worse. Its timeout doubles
 # up to twice, and resets after a calm period.
-_MOST_DOUBLED, _CALM_S = 2, 120.0
+_MOST_DOUBLED = 2
+_CALM_S = 120.0
 _LONGEST_S = 60.0
 # A replacement process is up within this time, unless the cluster lacks capacity.
 _BACK_S = 60.0
@@ -243,10 +245,11 @@ class ActorWatcher:
             and polled_s - member.requested_s >= _LATE_S
             for member in members
         )
+
         pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
         begin_s = max(_BEGIN_S, self._start_timeout_s)
         pending: dict[ObjectRef, WatchedActor] = {}
-        news: list[ObjectRef] = []
+        urgent: list[ObjectRef] = []  # the calls that end when a process exits or starts
         for member in members:
             if member.stay_call is None and now_s >= member.due_s and not self._is_ending:
                 self._start_actor(member, polled_s)
@@ -256,20 +259,22 @@ class ActorWatcher:
                 self._restart_if_silent(member, member.begun_s, polled_s)
             elif member.hello_call is not None and polled_s - member.requested_s >= begin_s:
                 self._restart_hung_at_startup(member, polled_s, begin_s)
+
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
                     member.placed_s = polled_s
                     if ref is member.stay_call or member.process is None:
-                        news.append(ref)
-        if not news:
+                        urgent.append(ref)
+        if not urgent:
             self._wait_for_next_round()
             return
+
         # A round costs time for every actor, so a ping response does not end it. Responses are collected
         # after it.
         least_s = _ALL_UP_ROUND_S if all(member.process for member in members) else _ROUND_S
         round_s = max(least_s, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
-        ray.wait(news, num_returns=1, timeout=round_s, fetch_local=False)
+        ray.wait(urgent, num_returns=1, timeout=round_s, fetch_local=False)
         ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:
             # If an actor has died, its other call no longer counts.
@@ -313,11 +318,13 @@ class ActorWatcher:
         """Report why processes have exited. Ray records the cause some time after their calls have failed."""
         if not self._exited or polled_s - self._explained_s < _PULSE_S:
             return
-        self._explained_s, exited = polled_s, self._exited
+        self._explained_s = polled_s
+
+        exited = self._exited
         self._exited = {
-            where: exit_info
-            for where, exit_info in exited.items()
-            if polled_s - exit_info[1] < _CAUSE_S
+            where: (member, exited_s)
+            for where, (member, exited_s) in exited.items()
+            if polled_s - exited_s < _CAUSE_S
         }
         for where, cause in exit_causes(exited).items():
             member, _ = exited[where]
@@ -336,7 +343,10 @@ class ActorWatcher:
         begun = live_actors()
         for member in unheard:
             is_late = member.actor in begun and polled_s - member.requested_s >= _PULSE_S
-            member.begun_s = (member.begun_s or polled_s) if is_late else None
+            if not is_late:
+                member.begun_s = None
+            elif not member.begun_s:
+                member.begun_s = polled_s
 
     def _ping(self, member: WatchedActor, polled_s: float, every_s: float) -> None:
         """Ping a live actor, or restart it if its last ping has timed out."""
@@ -356,9 +366,11 @@ class ActorWatcher:
         # turn out to be the one that was cut off.
         if not is_current_process() or _has_responded(member):
             return
+
         member.timeout.record_restart(polled_s)
         with self._changed:
-            member.process, member.fault = None, f"no response for {longest_s:g} s"
+            member.process = None
+            member.fault = f"no response for {longest_s:g} s"
             self._signal_change()
         member.missed_s = polled_s
         member.has_hung = True
@@ -386,10 +398,13 @@ class ActorWatcher:
             if isinstance(error, ActorDiedError) and error.actor_init_failed:
                 self._record_failed_start(member)
             return
+
         if ref == member.stay_call:
             self._handle_exit(member, None, _ANEW_S)  # it stopped gracefully
             self._kill_process(member)
             return
+
+        # hello() has returned the process's identity, or a status that contains it.
         member.hello_call = member.begun_s = None
         process: str = getattr(response, "identity", response).process
         with self._changed:
@@ -401,6 +416,7 @@ class ActorWatcher:
             member.failed_restarts = 0
             if is_new:
                 self._signal_change()
+
         if member.missed_s is not None:
             member.missed_s = None
             member.has_hung = False
@@ -431,11 +447,13 @@ class ActorWatcher:
             member.process = None
             member.fault = fault
             self._signal_change()
+
         if has_gone:
             member.missed_s = self._polled_s
-            why = f" ({fault})" if isinstance(error, RayTaskError) else ""
+            has_raised = isinstance(error, RayTaskError)
+            why = f" ({fault})" if has_raised else ""
             self._notify(f"{member.name} has exited{why}; restarting it")
-            if member.where is not None and error is not None and not why:
+            if member.where is not None and error is not None and not has_raised:
                 self._exited[member.where] = member, self._polled_s
 
     def _signal_change(self) -> None:
