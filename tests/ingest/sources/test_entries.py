@@ -15,6 +15,7 @@ from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.nested.stored_columns import nested_column_names
 from trilith.ingest.sources.nested.text_members import with_json_members
 
@@ -128,3 +129,16 @@ def read_columns(path: Path, select: list[str]) -> dict[str, list[Any]]:
     [chunk] = JsonLinesReader(select=select).read(file, 0)
     found: dict[str, list[Any]] = chunk.columns.to_pydict()
     return found
+
+
+@pytest.mark.parametrize("bad_entry", [(b"page", b"\xff"), (b"\xff", b"/vase")])
+def test_a_map_entry_that_is_not_utf8_rejects_its_row(bad_entry: tuple[bytes, bytes]) -> None:
+    as_bytes = pa.array([[(b"page", b"/lamp")], [bad_entry]], pa.map_(pa.binary(), pa.binary()))
+    as_text = as_bytes.view(pa.map_(pa.string(), pa.string()))
+    source = MemorySource(pa.table({"sent": as_text}), ["sent.page"])
+
+    [chunk] = source.read(source.name, 0)
+
+    [rejected] = chunk.rejected
+    assert (rejected.offset, rejected.reason) == (1, "sent is not UTF-8 text")
+    assert chunk.columns.to_pydict() == {"sent.page": ["/lamp"]}

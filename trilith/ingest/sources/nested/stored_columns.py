@@ -331,7 +331,7 @@ def _is_valid_utf8(value: Any) -> bool:
             except UnicodeDecodeError:
                 return False
             return True
-        case list():
+        case list() | tuple():  # a map is a list of (key, value) tuples
             return all(map(_is_valid_utf8, value))
         case dict():
             return all(map(_is_valid_utf8, value.values()))
