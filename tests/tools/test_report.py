@@ -17,7 +17,7 @@ from trilith.tools.report.charts import (
     latency_chart,
     line_chart,
 )
-from trilith.tools.report.intervals import build_axis
+from trilith.tools.report.intervals import ConfidenceInterval, build_axis, interval_chart
 from trilith.tools.report.page import DataTable, Page, Plot, Tile, render_page
 from trilith.worker.metrics.verdict import Verdict
 
@@ -105,3 +105,9 @@ def test_large_numbers_are_in_thousands_and_millions() -> None:
     assert millions.format_tick(millions.ticks[-1]) == "20 M"
     thousands = build_axis(0, 40_000, 0, 1)
     assert thousands.format_tick(thousands.ticks[1]) == "10 k"
+
+
+def test_markup_in_the_name_of_a_trial_is_shown_as_text() -> None:
+    chart = interval_chart([ConfidenceInterval("a<b>", 0.1, 0.01, 0)], "loss", "loss")
+    assert "<b>" not in chart
+    assert "<title>a&lt;b&gt;: " in chart

@@ -78,7 +78,7 @@ def _draw_interval(interval: ConfidenceInterval, axis: Axis, y: float) -> Iterab
         yield svg_element("line", x1=left, x2=right, y1=y, y2=y, class_=f"line c{interval.color}")
         caption += f" ± {interval.margin:.5f}"
 
-    tooltip = svg_element("title", caption)
+    tooltip = svg_element("title", escape(caption))
     x = axis.to_pixel(interval.value)
     yield svg_element("circle", tooltip, cx=x, cy=y, r=4.5, class_=f"bar c{interval.color}")
 
