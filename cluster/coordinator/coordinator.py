@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError, StoreError, TrilithError
@@ -83,7 +83,23 @@ _JOIN_S = 5.0
 # How long a deletion from the events service waits to complete. This fits into a relayed call.
 _FORGET_S = 2.0
 # How long to wait for capacity. An earlier resharding may have increased the shard count.
-_ROOM_S = 600.0
+_CAPACITY_TIMEOUT_S = 600.0
+# The waits between these attempts double from 1 s, and add up to 36 hours.
+_MATCH_ATTEMPTS = 17
+
+
+class _StartingPoint(NamedTuple):
+    """The open store of a new coordinator, and the state that the job starts from.
+
+    plan: The job's plan, adapted to the checkpoint.
+    messages: The differences from the stored job, to report to the user.
+    """
+
+    plan: Plan
+    store: CheckpointStore | NoStore
+    recovery: Recovery
+    messages: tuple[str, ...] = ()
+    warm_start: WarmStart | None = None
 
 
 class Coordinator:
@@ -116,13 +132,15 @@ class Coordinator:
         is_replaced: Whether another coordinator is started if this one dies.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
-        store: CheckpointStore | NoStore = NoStore()
-        plan = plan.with_pinned_encoders() if plan.store is None else plan
-        recovery = Recovery(plan.shards)
-        changes: tuple[str, ...] = ()
-        start: WarmStart | None = None
+        self._is_successor = successor
+        resume_from = resume_from or ResumeSpec()
+        if plan.store is None:
+            plan = plan.with_pinned_encoders()
         partitions = self._partitions = Partitions(plan.source, notify)
-        if plan.store is not None:
+
+        if plan.store is None:
+            start = _StartingPoint(plan, NoStore(), Recovery(plan.shards))
+        else:
             from trilith.engine.checkpoint_store import CheckpointStore
 
             crash_point("start.open_store")
@@ -138,69 +156,14 @@ class Coordinator:
                 run_tasks=fleet.run_store_tasks,
             )
             try:
-                wanted = resume_from or ResumeSpec()
-                with store.open_catalog() as catalog:
-                    fitted = adapt_plan_to_checkpoint(
-                        plan, catalog, ResumeSpec() if successor else wanted
-                    )
-                if plan.shuffles and not fitted.plan.shuffles:
-                    partitions.source = fitted.plan.source
-                plan = fitted.plan.with_pinned_encoders()
-                changes, start = fitted.changes, fitted.start
-                crash_point("start.plan_recovery")
-                recovery = plan_recovery(
-                    plan,
-                    store,
-                    wanted,
-                    clock=clock,
-                    successor=successor,
-                    start=start,
-                    notify=notify,
-                )
-                changes += recovery.messages
-                if plan.init_from is not None:
-                    changes += store.track_origin(plan.init_from, is_new=start is not None)
-                if plan.definition is not None and not successor:
-                    store.save_definition(plan.definition)
+                start = self._choose_starting_point(plan, store, resume_from, clock, notify)
             except BaseException:
                 store.close()
                 raise
-        self.plan = plan
-        members = Members(clock, fleet.workers, fleet.replicas)
-        compatibility = CodeVersionCheck(code_fingerprint(), notify)
-        self.job = CoordinatorContext(
-            plan=plan,
-            fleet=fleet,
-            store=store,
-            leaders=LeaderRegistry(store.term, len(recovery.specs)),
-            epochs=EpochSequence(recovery.newest),
-            members=members,
-            ownership=PartitionOwnership(
-                fleet,
-                members,
-                self._partitions,
-                store,
-                clock,
-                is_fit=compatibility.allows_worker,
-                parallelism=Parallelism(plan.train, fleet.shared_cpu_count),
-                sharing=Sharing(plan.source, plan.train, plan.examples.event_time),
-            ),
-            barrier=PauseBarrier(store.term * _BARRIERS_PER_TERM),
-            compatibility=compatibility,
-            fanout=Fanout(),
-            # On a cluster these threads only wait, and a low-priority thread that holds the GIL stalls all
-            # others.
-            saving=Fanout(
-                "save", deprioritize_below_training if fleet.stops_at_checkpoints else None
-            ),
-            clock=clock,
-            notify=notify,
-            layout=ShardLayout(recovery.specs),
-            publishing=Publishing(),
-            lifecycle=Lifecycle(notify),
-            deletions=DeletionList(store, plan.examples.features),
-            sample=StoredSample(store, recovery.specs[0], clock),
-        )
+
+        recovery = start.recovery
+        self.plan = start.plan
+        self.job = _create_context(start, fleet, partitions, clock, notify)
         self.models = ServedModelSet(self.job)
         self.withdrawals = WithdrawalList(self.job)
         self.leadership = LeaderElector(self.job)
@@ -217,44 +180,25 @@ class Coordinator:
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
         self._is_new = recovery.is_new
-        self._is_successor = successor
         self._heartbeats = HeartbeatHandler(
             self.job, self.supervisor, self.checkpoints, self.models, self.withdrawals
         )
         self._threads: list[threading.Thread] = []
         self._close_lock = threading.Lock()
-        store.start_writer(recovery.specs, recovery.chains, recovery.manifest)
+
+        start.store.start_writer(recovery.specs, recovery.chains, recovery.manifest)
         try:
-            self.job.deletions.current = store.read_deletions()
-            if start is not None and start.url:
-                inherited = read_deletions(open_location(start.url)).ids
-                self.job.deletions.change(lambda deletions: deletions.with_ids(inherited))
-            resumed = None if recovery.is_new else recovery.manifest
-            self.job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
-            if recovery.manifest is not None:
-                if start is None or recovery.manifest.worker:
-                    self._restore_stream(recovery.manifest, (resume_from or ResumeSpec()).reset)
-                for line in recovery.messages if successor else changes:
-                    notify(line)
-            self.withdrawals.load()
-            partitions.check_history_not_empty()
-            self.holds.restore(is_successor=successor)
-            if plan.data_notes is not None and not successor:
-                for note in (*plan.warnings, *plan.data_notes(plan.source)):
-                    notify(note)
-            if start is not None and start.url is None:
-                match = partial(start.report_matches, plan, notify)
-                if not match() and plan.source.is_live:
-                    threading.Thread(target=self._match_later, args=[match], daemon=True).start()
-                if names := ", ".join(start.uncompared):
-                    notify(f"init_from is unchecked so far: the first records lack IDs of {names}")
+            self._restore_state(start, resume_from.reset)
+            self._report_on_data(start.warm_start)
             if self._is_new:
-                store.next_generation()  # base snapshots may have been written at the previous generation
+                # Base snapshots may have been written at the previous generation.
+                start.store.next_generation()
                 crash_point("start.commit_bases")
                 self.checkpoints.commit_chains()
         except BaseException:
             self._close()
             raise
+
         self._training = TrainingState(self.job)
         self._last_checkpoint = LastCheckpoint(
             self.job, self.checkpoints, self._training, self._heartbeats.request_exit
@@ -262,13 +206,84 @@ class Coordinator:
         self.schedule = Schedule(
             self.job, self.checkpoints, self._training.has_enough_valid_records
         )
-        self.history_switch = (
-            None
-            if partitions.staged is None
-            else HistorySwitch(
+        self.history_switch: HistorySwitch | None = None
+        if partitions.staged is not None:
+            self.history_switch = HistorySwitch(
                 self.job, partitions.staged, self.checkpoints, self._training, self.operations.turn
             )
+
+    def _choose_starting_point(
+        self,
+        plan: Plan,
+        store: CheckpointStore,
+        resume_from: ResumeSpec,
+        clock: Clock,
+        notify: Callable[[str], None],
+    ) -> _StartingPoint:
+        """Choose the checkpoint to resume from or write the warm start, and adapt the plan to it."""
+        with store.open_catalog() as catalog:
+            wanted = ResumeSpec() if self._is_successor else resume_from
+            adapted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+        if plan.shuffles and not adapted.plan.shuffles:
+            self._partitions.source = adapted.plan.source
+        plan = adapted.plan.with_pinned_encoders()
+
+        crash_point("start.plan_recovery")
+        recovery = plan_recovery(
+            plan,
+            store,
+            resume_from,
+            clock=clock,
+            successor=self._is_successor,
+            start=adapted.start,
+            notify=notify,
         )
+
+        messages = adapted.changes + recovery.messages
+        if plan.init_from is not None:
+            messages += store.track_origin(plan.init_from, is_new=adapted.start is not None)
+        if plan.definition is not None and not self._is_successor:
+            store.save_definition(plan.definition)
+        return _StartingPoint(plan, store, recovery, messages, adapted.start)
+
+    def _restore_state(self, start: _StartingPoint, reset: tuple[str, ...]) -> None:
+        """Load the deleted IDs, the stream's state, the withdrawals and the holds from the store."""
+        job = self.job
+        recovery = start.recovery
+        warm_start = start.warm_start
+
+        job.deletions.current = start.store.read_deletions()
+        if warm_start is not None and warm_start.url:
+            inherited = read_deletions(open_location(warm_start.url)).ids
+            job.deletions.change(lambda deletions: deletions.with_ids(inherited))
+        resumed = None if recovery.is_new else recovery.manifest
+        job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
+
+        if recovery.manifest is not None:
+            if warm_start is None or recovery.manifest.worker:
+                self._restore_stream(recovery.manifest, reset)
+            messages = recovery.messages if self._is_successor else start.messages
+            for message in messages:
+                job.notify(message)
+
+        self.withdrawals.load()
+        self._partitions.check_history_not_empty()
+        self.holds.restore(is_successor=self._is_successor)
+
+    def _report_on_data(self, warm_start: WarmStart | None) -> None:
+        """Log the warnings about the data, and how well imported embeddings match its IDs."""
+        plan = self.plan
+        notify = self.job.notify
+        if plan.data_notes is not None and not self._is_successor:
+            for note in (*plan.warnings, *plan.data_notes(plan.source)):
+                notify(note)
+
+        if warm_start is not None and warm_start.url is None:
+            match = partial(warm_start.report_matches, plan, notify)
+            if not match() and plan.source.is_live:
+                threading.Thread(target=self._match_later, args=[match], daemon=True).start()
+            if names := ", ".join(warm_start.uncompared):
+                notify(f"init_from is unchecked so far: the first records lack IDs of {names}")
 
     def start(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> None:
         """Create the shard instances and start the threads. Raises JobBusyError. See also wait_for_leaders().
@@ -279,11 +294,13 @@ class Coordinator:
         if job.fleet.replicas:
             self.models.start_serving()
             self.holds.save(wait_s=0.0)
-        job.fleet.resize(job.shard_count, _ROOM_S)
+
+        job.fleet.resize(job.shard_count, _CAPACITY_TIMEOUT_S)
         for shard in range(job.shard_count):
             self.leadership.ensure_leader(shard, may_keep=not self._is_new)
         # Extra shard instances are left over from an interrupted or recent resharding.
         self.supervisor.retire()
+
         threads: dict[str, Callable[[], None]] = {
             "supervise": self.supervisor.run,
             "deal": partial(self.supervisor.run_assignment_loop, must_wait),
@@ -301,6 +318,7 @@ class Coordinator:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
         if self.history_switch is not None:
             threads["history"] = self.history_switch.run
+
         for name, run in threads.items():
             thread = threading.Thread(target=run, name=name, daemon=True)
             thread.start()
@@ -308,9 +326,9 @@ class Coordinator:
         job.lifecycle.woken.set()
 
     def _match_later(self, match: Callable[[], bool]) -> None:
-        """Compare an import with a stream that lacked its IDs at the start. Gives up after 36 hours."""
+        """Compare imported embeddings with a stream that lacked their IDs at the start."""
         try:
-            for attempt in range(17):
+            for attempt in range(_MATCH_ATTEMPTS):
                 if self.job.lifecycle.stopped.wait(2**attempt) or match():
                     return
         except TrilithError as error:
@@ -335,6 +353,7 @@ class Coordinator:
             if server.role == "leading" and server.status is not None
         ]
         stream = stages.count("live"), job.ownership.is_in_history, self.is_finished
+
         replicas = job.members.replica_heartbeats()
         requests = [(beat.process, beat.layer_requests) for beat in replicas if beat.layer_requests]
         version = job.leaders.routing_table.version
@@ -353,7 +372,8 @@ class Coordinator:
         After `timeout_s` without progress, raises CodeMismatchError if a shard's process was rejected, else
         JobBusyError. Raises NoCheckpointError if no checkpoint is readable.
         """
-        job, left_s = self.job, self.leadership.make_stall_timer(timeout_s)
+        job = self.job
+        left_s = self.leadership.make_stall_timer(timeout_s)
         tried: set[str] = set()
 
         def should_stop_waiting() -> bool:
@@ -369,6 +389,7 @@ class Coordinator:
             self._resume_from_undamaged(damaged)
         else:
             return
+
         missing = [
             shard for shard in range(job.shard_count) if job.leaders.leader_of(shard) is None
         ]
@@ -447,6 +468,7 @@ class Coordinator:
         if self._heartbeats.ending or job.lifecycle.stopped.is_set():
             self._close()
             return job.store.newest
+
         try:
             if self._training.has_unusable_data:
                 return job.store.newest
@@ -463,6 +485,7 @@ class Coordinator:
             job.fleet.request_heartbeat()
             crash_point("stop.close")
             self._close()
+
         if to_end and not self._last_checkpoint.holds_all:
             why = job.lifecycle.replaced or "a shard or a worker failed while the job was ending"
             raise StoreError(
@@ -484,16 +507,19 @@ class Coordinator:
         positions = load_retired_offsets(location, manifest.positions)
         self._partitions.restore_starts(location)
         self._partitions.resume_at(positions, manifest.event_ts_us, self.plan.train.passes)
+
         state = read_worker_state(manifest)
         job.members.reset(state, job.term)
         job.ownership.skips = dict(manifest.skips)
         job.ownership.record_positions(manifest.positions)
         self._partitions.uneven = misaligned_in_checkpoint(manifest)
+
         where = f"epoch {manifest.at.epoch}"
         url = job.store.require_store("resuming").url
         if self._is_successor:
             job.notify(RoutineMessage(f"took over at {where} from {url}"))
             return
+
         examples = 0 if state is None else state.examples
         without = f", and reset {', '.join(reset)}" if reset else ""
         job.notify(
@@ -506,7 +532,7 @@ class Coordinator:
         """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError, StoreError."""
         job = self.job
         store = job.store.require_store("resuming from an older checkpoint")
-        with self.leadership.suspend_elections(_ROOM_S):
+        with self.leadership.suspend_elections(_CAPACITY_TIMEOUT_S):
             recovery = plan_recovery(
                 self.plan,
                 store,
@@ -517,6 +543,7 @@ class Coordinator:
             )
             for message in recovery.messages:
                 job.notify(message)
+
             job.deletions.prepare_return_to(0)
             job.epochs.record(recovery.newest)
             store.replace_chains(recovery.chains)
@@ -525,6 +552,7 @@ class Coordinator:
                 self._restore_stream(recovery.manifest)
             store.next_generation()
             self.checkpoints.commit_chains()
+
         for shard in range(job.shard_count):
             self.leadership.ensure_leader(shard, may_keep=False)
         self.leadership.retry_elections()
@@ -544,6 +572,52 @@ class Coordinator:
         with self._close_lock:
             self._stop_threads()
             self.job.store.close()
+
+
+def _create_context(
+    start: _StartingPoint,
+    fleet: Fleet,
+    partitions: Partitions,
+    clock: Clock,
+    notify: Callable[[str], None],
+) -> CoordinatorContext:
+    """Create the state that the coordinator's components share."""
+    plan = start.plan
+    store = start.store
+    specs = start.recovery.specs
+    members = Members(clock, fleet.workers, fleet.replicas)
+    compatibility = CodeVersionCheck(code_fingerprint(), notify)
+
+    return CoordinatorContext(
+        plan=plan,
+        fleet=fleet,
+        store=store,
+        leaders=LeaderRegistry(store.term, len(specs)),
+        epochs=EpochSequence(start.recovery.newest),
+        members=members,
+        ownership=PartitionOwnership(
+            fleet,
+            members,
+            partitions,
+            store,
+            clock,
+            is_fit=compatibility.allows_worker,
+            parallelism=Parallelism(plan.train, fleet.shared_cpu_count),
+            sharing=Sharing(plan.source, plan.train, plan.examples.event_time),
+        ),
+        barrier=PauseBarrier(store.term * _BARRIERS_PER_TERM),
+        compatibility=compatibility,
+        fanout=Fanout(),
+        # On a cluster these threads only wait, and a low-priority thread that holds the GIL stalls all others.
+        saving=Fanout("save", deprioritize_below_training if fleet.stops_at_checkpoints else None),
+        clock=clock,
+        notify=notify,
+        layout=ShardLayout(specs),
+        publishing=Publishing(),
+        lifecycle=Lifecycle(notify),
+        deletions=DeletionList(store, plan.examples.features),
+        sample=StoredSample(store, specs[0], clock),
+    )
 
 
 def _release_unneeded_records(plan: Plan, partitions: Partitions, positions: Positions) -> None:

@@ -54,6 +54,39 @@ class FanoutResults(Generic[K, R]):
             raise error
 
 
+class _CallsInFlight(Generic[K, T]):
+    """The unfinished calls of one Fanout.call_all(), which describes the arguments."""
+
+    def __init__(self, what: str, callees: Mapping[K, T]) -> None:
+        self.keys: set[K] = set()
+        self._what = what
+        self._callees = callees
+        self._changed = threading.Condition()
+
+    def mark_finished(self, key: K) -> None:
+        with self._changed:
+            self.keys.discard(key)
+            self._changed.notify_all()
+
+    def wait(
+        self, deadline_s: float, requested: WaitReporter, extend: Callable[[T, float], float] | None
+    ) -> None:
+        """Wait until the deadline passes or no live process has a call in flight."""
+        # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
+        left_s = deadline_s
+        while left_s > 0 and any(self._callees[key].is_up for key in self.keys.copy()):
+            with self._changed:
+                if not self._changed.wait_for(lambda: not self.keys, min(left_s, _POLL_S)):
+                    name = _callee_name(min(self.keys, key=str))
+                    requested.report_waiting(f"{name} to {self._what}")
+            left_s -= _POLL_S
+
+            if extend is not None:
+                for key, callee in self._callees.items():
+                    if left_s <= 0 and key in self.keys and callee.is_up:
+                        left_s = extend(callee, deadline_s)
+
+
 class Fanout:
     """A thread pool for parallel calls. Thread-safe."""
 
@@ -84,53 +117,40 @@ class Fanout:
         requested: Receives progress, and may raise OperationCancelledError.
         extend: Given a late callee and the deadline, returns how much longer to wait for it.
         """
-        answers: FanoutResults[K, R] = FanoutResults()
+        responses: FanoutResults[K, R] = FanoutResults()
         futures: dict[K, Future[R]] = {}
-        changed, in_flight = threading.Condition(), set[K]()
+        in_flight = _CallsInFlight(what, of)
 
-        def mark_finished(key: K) -> None:
-            with changed:
-                in_flight.discard(key)
-                changed.notify_all()
-
-        calls = {key: (what, key, value.process) for key, value in of.items()}
+        calls = {key: (what, key, callee.process) for key, callee in of.items()}
         with self._lock:
             self._overdue_calls = {
                 call: future for call, future in self._overdue_calls.items() if not future.done()
             }
             overdue = set(self._overdue_calls)
-        for key, value in of.items():
+
+        for key, callee in of.items():
             if calls[key] in overdue:
-                answers.errors[key] = _timeout_error(
+                responses.errors[key] = _timeout_error(
                     what, key, "an earlier call is still unanswered"
                 )
                 continue
-            in_flight.add(key)
+            in_flight.keys.add(key)
             try:
-                futures[key] = self._pool.submit(do, key, value)
+                futures[key] = self._pool.submit(do, key, callee)
             except RuntimeError:  # the pool is closed
-                mark_finished(key)
-                answers.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
+                in_flight.mark_finished(key)
+                responses.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
             else:
-                futures[key].add_done_callback(lambda _, key=key: mark_finished(key))  # type: ignore[misc]
-        # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
-        left_s = deadline_s
+                futures[key].add_done_callback(lambda _, key=key: in_flight.mark_finished(key))  # type: ignore[misc]
+
         try:
-            while left_s > 0 and any(of[key].is_up for key in in_flight.copy()):
-                with changed:
-                    if not changed.wait_for(lambda: not in_flight, min(left_s, _POLL_S)):
-                        requested.report_waiting(
-                            f"{_callee_name(min(in_flight, key=str))} to {what}"
-                        )
-                left_s -= _POLL_S
-                for key in futures:
-                    if extend and left_s <= 0 and key in in_flight and of[key].is_up:
-                        left_s = extend(of[key], deadline_s)
+            in_flight.wait(deadline_s, requested, extend)
         finally:
-            late = in_flight.copy()
+            late = in_flight.keys.copy()
             with self._lock:
                 self._overdue_calls.update({calls[key]: futures[key] for key in late})
         requested.end_wait()
+
         for key, future in futures.items():
             if key in late:
                 why = (
@@ -138,15 +158,15 @@ class Fanout:
                     if of[key].is_up
                     else "its process is gone"
                 )
-                answers.errors[key] = _timeout_error(what, key, why)
+                responses.errors[key] = _timeout_error(what, key, why)
             elif future.cancelled():
-                answers.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
+                responses.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
             else:
                 try:
-                    answers.results[key] = future.result()
+                    responses.results[key] = future.result()
                 except PsError as error:
-                    answers.errors[key] = error
-        return answers
+                    responses.errors[key] = error
+        return responses
 
     def submit(self, do: Callable[[], object]) -> None:
         """Run a function in the background. It must handle its own errors."""

@@ -85,6 +85,7 @@ class HistorySwitch:
             if not has_looked:
                 has_looked = True
                 self._find_first_event_time()
+
             crash_point("history.wait")
             has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)
             if has_read_all and not self.step():
@@ -96,6 +97,7 @@ class HistorySwitch:
         crash_point("history.lock")
         if not self._operating.acquire(blocking=False):
             return False
+
         try:
             if not (job.ownership.is_in_history and self._training.has_read_all):
                 return False
@@ -113,6 +115,7 @@ class HistorySwitch:
             return False
         finally:
             self._operating.release()
+
         job.lifecycle.woken.set()
         job.notify("the history is finished; continuing with the live stream")
         return True
@@ -124,9 +127,10 @@ class HistorySwitch:
         counted = self._job.members.metrics_positions
         crash_point("history.checkpoint")
         manifest = self._checkpoints.commit_all()
-        self.checkpoint, self.heartbeats = manifest.at, dict(self._job.members.worker_heartbeats())
+        self.checkpoint = manifest.at
+        self.heartbeats = dict(self._job.members.worker_heartbeats())
         crash_point("history.check_offsets")
-        return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())
+        return all(manifest.positions.get(name, 0) >= offset for name, offset in counted.items())
 
     def progress(self) -> HistoryProgress | None:
         """Return the progress through the historical data, or None once the job reads the live stream."""
@@ -136,6 +140,7 @@ class HistorySwitch:
         share = self._trained_fraction()
         if share is None:
             return HistoryProgress(None, None)
+
         now_s = job.clock.monotonic_s()
         if self._first_progress is None or share < self._first_progress[0]:
             self._first_progress = (share, now_s)
@@ -149,14 +154,21 @@ class HistorySwitch:
         times = [worker.event_ts_us for worker in workers if worker.event_ts_us]
         if self._first_us is None or not times:
             return None
+
         length_us = max(1, self._source.until_us - self._first_us)
-        first = min(1.0, max(0.0, (sum(times) / len(times) - self._first_us) / length_us))
-        passes = self._job.plan.train.passes
-        records = [0, 0]
-        for name, at in self._job.members.metrics_positions.items():
-            if parse_stage_partition(name) is not None:
-                records[pass_number(name) > 0] += at
-        return min(1.0, (first + records[1] / max(1, records[0])) / passes)
+        reached_us = sum(times) / len(times)
+        first_pass = min(1.0, max(0.0, (reached_us - self._first_us) / length_us))
+
+        first_pass_records = later_records = 0
+        for name, offset in self._job.members.metrics_positions.items():
+            if parse_stage_partition(name) is None:
+                continue
+            if pass_number(name) > 0:
+                later_records += offset
+            else:
+                first_pass_records += offset
+        later_passes = later_records / max(1, first_pass_records)
+        return min(1.0, (first_pass + later_passes) / self._job.plan.train.passes)
 
     def _find_first_event_time(self) -> None:
         """Find the history's first event time, and warn of a gap between the history and the live stream."""

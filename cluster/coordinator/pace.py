@@ -19,7 +19,8 @@ _POLLS_PER_S = 16
 # At 16 shards, that is the default serve.sync_interval.
 _SEALS_PER_POLL = 4
 # Merging takes up to 2 ms for each worker. At this pace, a status of a large job reuses the merge of a checkpoint.
-_MERGED_PER_S, _ALWAYS_MERGED = 20, 4
+_MERGED_PER_S = 20
+_ALWAYS_MERGED = 4
 
 
 def heartbeat_interval_s(workers: int) -> float:

@@ -92,30 +92,35 @@ class Schedule:
         wanted_s = intervals * job.plan.serve.sync_interval_s
         every_s = seal_interval_s(job.shard_count, wanted_s)
         pause_s = every_s
-        seen = checkpoints.seals
-        known: object = None
+        seen_seals = checkpoints.seals
+        last_activity: object = None
         idle_from_s = 0.0
+
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
             every_s = seal_interval_s(job.shard_count, wanted_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
-            if checkpoints.seals != seen and ago_s < every_s / 2:
+            has_checkpoint_sealed = checkpoints.seals != seen_seals
+            if has_checkpoint_sealed and ago_s < every_s / 2:
                 pause_s = every_s - ago_s
-                seen = checkpoints.seals
+                seen_seals = checkpoints.seals
                 continue
+
             began_s = job.clock.monotonic_s()
-            if (state := (job.members.changes, job.leaders.routing_table.version)) != known:
-                known = state
+            activity = job.members.changes, job.leaders.routing_table.version
+            if activity != last_activity:
+                last_activity = activity
                 idle_from_s = began_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers)
             if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
                 pause_s = every_s
-                seen = checkpoints.seals
+                seen_seals = checkpoints.seals
                 continue
+
             self._try_task(partial(checkpoints.seal, max(every_s, 1.0)))
             # The interval includes the seal. If sealing is slow, training still gets half an interval to
             # itself.
             took_s = job.clock.monotonic_s() - began_s
             pause_s = max(every_s - took_s, every_s / 2)
-            seen = checkpoints.seals
+            seen_seals = checkpoints.seals
 
     def milestone_loop(self, milestone: Callable[[], object]) -> None:
         """Create an extra model version whenever the value of `milestone` changes."""
@@ -132,10 +137,12 @@ class Schedule:
 
         unsaved_bytes: Returns the most memory that any process needs for its unsaved changes.
         """
-        job, store = self._job, self._job.plan.store
+        job = self._job
+        store = job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
         every_s = checkpoint_interval_s(job.fleet.workers, every_s)
         interval = IntervalTimer(every_s, job.clock.monotonic_s())
+
         # The guard needs a checkpoint in each window, to which it can return.
         window_s = LONGEST_INTERVAL_S if job.plan.guard is None else job.plan.guard.window_s
         budget = SavingBudget(min(window_s, LONGEST_INTERVAL_S))
@@ -203,7 +210,8 @@ class Schedule:
             self.state_error = error
         except NotSharedError as error:
             # One lost file is written again, but a shard with its own disk loses them all.
-            if (status := self._job.store.status()) is not None and status.state == "failing":
+            status = self._job.store.status()
+            if status is not None and status.state == "failing":
                 self.state_error = error
             return str(error)
         except PsError as error:

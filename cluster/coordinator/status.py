@@ -42,8 +42,12 @@ def job_status(
     )
     metrics = restore_metrics(stream, job.plan.train.metrics)
     reports = live_worker_heartbeats(job)
+
     state = doing or training_state(coordinator, paused)
+    if state == "training":
+        state = str(coordinator.history or state)
     is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
+
     return JobStatus(
         job=job.plan.name,
         model=job.layout.specs[0].model,
@@ -52,7 +56,7 @@ def job_status(
         host=socket.gethostname(),
         started_us=started_us,
         now_us=job.clock.now_us(),
-        state=str(coordinator.history or state) if state == "training" else state,
+        state=state,
         paused=tuple(paused),
         generation=job.store.generation,
         epoch=max((shard.epoch for shard in shards), default=0),
@@ -79,36 +83,40 @@ def job_status(
 def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
     """Return the reason for each unusable process: it is down, runs different code, or sends no heartbeats."""
     fleet = job.fleet
-    found = dict(fleet.down_reasons())
-    places = {
+    reasons = dict(fleet.down_reasons())
+
+    # The check of the code knows processes by their titles in messages.
+    titles = {
         instance.name: instance.name
         for shard in range(job.shard_count)
         for instance in fleet.instances(shard)
     }
-    places |= {f"worker-{number}": f"worker {number}" for number in range(fleet.workers)}
-    places |= {f"replica-{number}": f"replica {number}" for number in range(fleet.replicas)}
-    for name, place in places.items():
-        rejection = job.compatibility.rejection_reason(place)
+    titles |= {f"worker-{number}": f"worker {number}" for number in range(fleet.workers)}
+    titles |= {f"replica-{number}": f"replica {number}" for number in range(fleet.replicas)}
+    for name, title in titles.items():
+        rejection = job.compatibility.rejection_reason(title)
         if rejection is not None:
-            found.setdefault(
+            reasons.setdefault(
                 name, f"it runs {rejection.found} on {rejection.node}, which is not the job's code"
             )
+
     if not job.lifecycle.stopped.is_set():  # heartbeats end when the job stops
         for name, why in job.members.silent_processes().items():
-            found.setdefault(name, why)
-    return found
+            reasons.setdefault(name, why)
+    return reasons
 
 
 def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     """Return the error of each standby that cannot follow its leader, by shard."""
     job = coordinator.job
     seen = coordinator.supervisor.seen
-    return {
-        shard: status.last_error
-        for shard in range(job.shard_count)
-        for instance in job.fleet.instances(shard)
-        if (status := seen.get(instance.name)) is not None and status.last_error
-    }
+    faults = {}
+    for shard in range(job.shard_count):
+        for instance in job.fleet.instances(shard):
+            status = seen.get(instance.name)
+            if status is not None and status.last_error:
+                faults[shard] = status.last_error
+    return faults
 
 
 def live_worker_heartbeats(job: CoordinatorContext) -> list[WorkerHeartbeat]:
@@ -121,24 +129,24 @@ def live_worker_heartbeats(job: CoordinatorContext) -> list[WorkerHeartbeat]:
 def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
     """Return each replica's latest heartbeat, with unusable replicas marked as not ready."""
     absent = unusable_processes(job)
-    found = []
+    heartbeats = []
     for replica in job.members.replica_heartbeats():
         why = absent.get(f"replica-{replica.replica}")
         status = replica.status
         if why is not None:
             status = replace(status, ready=False, last_error=f"down: {why}")
-        found.append(replace(replica, status=status))
-    return found
+        heartbeats.append(replace(replica, status=status))
+    return heartbeats
 
 
 def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
     """Return each shard's latest status, including the model version of its most up-to-date standby."""
     job = coordinator.job
     seen = coordinator.supervisor.seen
-    found = []
-    for shard, led in sorted(job.leaders.by_shard().items()):
-        status = seen.get(led.instance.name)
-        if status is None or status.status is None or status.process != led.process:
+    statuses = []
+    for shard, leader in sorted(job.leaders.by_shard().items()):
+        server = seen.get(leader.instance.name)
+        if server is None or server.status is None or server.process != leader.process:
             continue
         others = [seen.get(instance.name) for instance in job.fleet.instances(shard)]
         epochs = [
@@ -146,8 +154,8 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
             for other in others
             if other is not None and other.role == "following" and other.cursor is not None
         ]
-        found.append(replace(status.status, standby_epoch=max(epochs, default=None)))
-    return found
+        statuses.append(replace(server.status, standby_epoch=max(epochs, default=None)))
+    return statuses
 
 
 def training_state(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:

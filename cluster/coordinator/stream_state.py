@@ -55,12 +55,15 @@ def summarize_metrics(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 
     Ranking metrics, top-k metrics and their baselines are included if they are measured.
     """
-    return {
-        **({} if metrics.earnings is None else metrics.earnings.metrics()),
-        **(_label_summary(metrics) if metrics.spec.has_labels else {}),
-        **_retrieval_summary(metrics),
-        **({"served_share": metrics.served_share} if metrics.served else {}),
-    }
+    summary: dict[str, float | None] = {}
+    if metrics.earnings is not None:
+        summary |= metrics.earnings.metrics()
+    if metrics.spec.has_labels:
+        summary |= _label_summary(metrics)
+    summary |= _retrieval_summary(metrics)
+    if metrics.served:
+        summary["served_share"] = metrics.served_share
+    return summary
 
 
 def _retrieval_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
@@ -82,7 +85,8 @@ def _label_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     latest = metrics.latest_window()
     plain = metrics.plain_order()
     window = None if latest is None else latest.metrics
-    if total.errors is not None:
+
+    if total.errors is not None:  # a numeric label
         errors = None if window is None else window.errors
         return {
             "rmse": total.errors.rmse,
@@ -90,6 +94,7 @@ def _label_summary(metrics: ProgressiveMetrics) -> dict[str, float | None]:
             "mean_label": total.click_rate,
             "window_rmse": None if errors is None else errors.rmse,
         }
+
     ranks = {} if ranking is None else ranking.metrics()
     window_ranks = {} if latest is None or latest.ranking is None else latest.ranking.metrics()
     return {

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
     from trilith.cluster.coordinator.shards.leadership import LeaderElector
     from trilith.cluster.coordinator.shards.standbys import Standbys
     from trilith.cluster.coordinator.state.leaders import ShardLeader
@@ -26,10 +27,11 @@ if TYPE_CHECKING:
 # Processes are checked this often, and after every event.
 POLL_S = 1.0
 # A status poll waits this long. A process that misses it is not considered dead.
-_POLL_S = 1.0
+_STATUS_TIMEOUT_S = 1.0
 # A suspected leader must respond within this time. The limit is shorter if a standby can take over, because
 # that is cheap and model updates are stalled meanwhile.
-_CALL_TIMEOUT_S, _BESIDE_STANDBY_S = 3.0, 1.0
+_CALL_TIMEOUT_S = 3.0
+_BESIDE_STANDBY_S = 1.0
 # Replicas that have not switched to the new shards after this long must reload.
 _RETIRE_S = 60.0
 _REPORTED_WITHIN_S = 10.0
@@ -84,17 +86,20 @@ class Supervisor:
             before = self._job.ownership.active
             if job.ownership.rebalance(must_wait):
                 job.fleet.request_heartbeat()
-            (active, reason), workers = job.ownership.active, job.fleet.workers
-            # No worker is active while they start, which needs no message.
-            has_changed = (active, reason) != before and (active or before.workers)
-            if workers > 1 and has_changed and (reason or before.reason):
-                job.notify(
-                    RoutineMessage(
-                        f"active workers: {active} of {workers}{reason and f' ({reason})'}"
-                    )
-                )
+            self._report_active_workers(before)
 
         self._run_periodically(rebalance_partitions, self._step_done)
+
+    def _report_active_workers(self, before: WorkerLimit) -> None:
+        """Log a change in the number of active workers, if some are or were idle for a reason."""
+        active = self._job.ownership.active
+        workers = self._job.fleet.workers
+        is_starting = not active.workers and not before.workers
+        if workers <= 1 or active == before or is_starting:
+            return
+        if active.reason or before.reason:
+            why = f" ({active.reason})" if active.reason else ""
+            self._job.notify(RoutineMessage(f"active workers: {active.workers} of {workers}{why}"))
 
     def _run_periodically(self, do: Callable[[], None], woken: threading.Event) -> None:
         """Call `do` whenever `woken` is set, and every POLL_S. A failure is logged once and retried."""
@@ -105,6 +110,7 @@ class Supervisor:
             woken.clear()
             if job.lifecycle.stopped.is_set():
                 return
+
             fault = None
             try:
                 do()
@@ -112,9 +118,10 @@ class Supervisor:
                 fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
             except Exception as error:  # noqa: BLE001  # reported and retried
                 fault = f"supervision: {type(error).__name__}: {error}"
+
             if fault is not None and error_signature(fault) != reported:
                 job.notify(fault)
-            reported = fault and error_signature(fault)
+            reported = error_signature(fault) if fault else fault
 
     def run_watch_loop(self) -> None:
         """Run the loop that triggers supervision and leader election whenever a process starts or exits."""
@@ -153,35 +160,37 @@ class Supervisor:
             instance for shard in range(job.shard_count) for instance in job.fleet.instances(shard)
         )
         replies = job.fanout.call_all(
-            "glance", live, lambda _, process: process.instance.port.hello(), _POLL_S
+            "glance", live, lambda _, process: process.instance.port.hello(), _STATUS_TIMEOUT_S
         )
-        fit = {
+
+        statuses = {
             name: status
             for name, status in replies.results.items()
             if self._leadership.is_compatible(live[name].instance, status)
         }
-        for name, status in fit.items():
+        for name, status in statuses.items():
             job.record(status)
             if "save" in status.idle_s:
                 job.store.record_write(status.idle_s["save"])
             if status.role == "leading" and status.status is not None:
                 forecast = self.memory.observe(status.status, job.clock.monotonic_s())
-                fit[name] = replace(status, status=forecast)
+                statuses[name] = replace(status, status=forecast)
+
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in replies.errors if name in self.seen}
-        self.seen = {**late, **fit}
-        self._record_progress(fit, polled_s)
+        self.seen = {**late, **statuses}
+        self._record_progress(statuses, polled_s)
 
-    def _record_progress(self, said: Mapping[str, ShardServerStatus], polled_s: float) -> None:
+    def _record_progress(self, responses: Mapping[str, ShardServerStatus], polled_s: float) -> None:
         """Record the leaders' count of examples, and have workers reread a deleted partition that one has lost."""
         routing_version = self._job.leaders.routing_table.version
-        leaders = [
-            status
-            for led in self._job.leaders.by_shard().values()
-            if (status := said.get(led.instance.name)) is not None
+        leaders = []
+        for leader in self._job.leaders.by_shard().values():
+            status = responses.get(leader.instance.name)
             # During a rollback or resharding, some leaders already have another generation.
-            and (status.cursor and status.cursor.generation) == led.leader.generation
-        ]
+            if status is not None and _has_generation_of(status, leader):
+                leaders.append(status)
+
         if len(leaders) == self._job.shard_count:
             self._job.members.record_applied(max(status.examples for status in leaders), polled_s)
             self.replay.observe(routing_version, leaders)
@@ -193,27 +202,30 @@ class Supervisor:
         with self._lock:
             suspects = self._suspects
             self._suspects = set()
+
         suspected: dict[int, ShardLeader] = {}
         for shard in range(job.shard_count):
-            led = job.leaders.leader_of(shard)
+            leader = job.leaders.leader_of(shard)
             if self._leadership.is_electing(shard):
                 continue
-            if led is None:
+            if leader is None:
                 self._leadership.ensure_leader(shard)
-            elif not led.is_up:
-                job.notify(f"shard {shard}: its leader {led.instance.name} is gone")
+            elif not leader.is_up:
+                job.notify(f"shard {shard}: its leader {leader.instance.name} is gone")
                 self._leadership.ensure_leader(shard)
             elif shard in suspects:
-                suspected[shard] = led
+                suspected[shard] = leader
+
         for shard in self._find_failed_leaders(suspected):
-            led = suspected[shard]
-            job.notify(f"shard {shard}: its leader {led.instance.name} does not respond")
-            self._leadership.ensure_leader(shard, avoid=led.process)
+            leader = suspected[shard]
+            job.notify(f"shard {shard}: its leader {leader.instance.name} does not respond")
+            self._leadership.ensure_leader(shard, avoid=leader.process)
 
     def _find_failed_leaders(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
         """Return the shards in `suspected` whose leader does not respond or contradicts the routing table."""
         if not suspected:
             return []
+
         has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)
         replies = self._job.fanout.call_all(
             "confirm that it leads",
@@ -223,12 +235,18 @@ class Supervisor:
         )
         return [
             shard
-            for shard, led in suspected.items()
-            if (status := replies.results.get(shard)) is None
-            or (status.process, status.role) != (led.process, "leading")
-            or (status.shard, status.shards) != (shard, self._job.shard_count)
-            or (status.cursor and status.cursor.generation) != led.leader.generation
+            for shard, leader in suspected.items()
+            if not self._confirms_leader(replies.results.get(shard), shard, leader)
         ]
+
+    def _confirms_leader(
+        self, status: ShardServerStatus | None, shard: int, leader: ShardLeader
+    ) -> bool:
+        if status is None:
+            return False
+        is_leading = status.process == leader.process and status.role == "leading"
+        is_same_shard = status.shard == shard and status.shards == self._job.shard_count
+        return is_leading and is_same_shard and _has_generation_of(status, leader)
 
     def _check_retiring_shards(self) -> None:
         by_s = self._retire_by_s
@@ -240,3 +258,7 @@ class Supervisor:
         if changed_over >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
             self._retire_by_s = None
             job.fleet.retire(job.shard_count)
+
+
+def _has_generation_of(status: ShardServerStatus, leader: ShardLeader) -> bool:
+    return status.cursor is not None and status.cursor.generation == leader.leader.generation

@@ -22,7 +22,8 @@ class TrainingState:
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self.last_finished_version: tuple[int, int] | None = None
-        self._began_s, self._initial_counts = job.clock.monotonic_s(), self._example_counts()
+        self._began_s = job.clock.monotonic_s()
+        self._initial_counts = self._example_counts()
 
     @property
     def is_finished(self) -> bool:
@@ -48,19 +49,18 @@ class TrainingState:
         job = self._job
         owned = job.ownership.partition_owners()
         live = job.ownership.live_workers()
-        if (
-            not routing.has_all_leaders
-            or job.ownership.returned
-            or not (owned or job.ownership.is_source_empty)
-        ):
+        is_all_assigned = not job.ownership.returned and (owned or job.ownership.is_source_empty)
+        if not routing.has_all_leaders or not is_all_assigned:
             return False
+
         for worker in {*owned.values(), *job.ownership.taking_turns()}:
             heartbeat = job.members.last_heartbeat(worker)
-            given = job.ownership.assignment_for(worker, live.get(worker, ""))
+            assignment = job.ownership.assignment_for(worker, live.get(worker, ""))
+            if heartbeat is None or assignment is None or heartbeat.phase != "finished":
+                return False
+            # The worker must have finished its current assignment, on the current leaders.
             if (
-                heartbeat is None
-                or given is None
-                or (heartbeat.generation, heartbeat.phase) != (given.generation, "finished")
+                heartbeat.generation != assignment.generation
                 or heartbeat.routing_version != routing.version
             ):
                 return False
@@ -71,9 +71,9 @@ class TrainingState:
         """The heartbeat of a worker that failed on its currently assigned partitions, or None."""
         job = self._job
         for worker, heartbeat in job.members.worker_heartbeats().items():
-            given = job.ownership.assignment_for(worker, heartbeat.process)
-            own = None if given is None else given.generation
-            if heartbeat.phase == "failed" and heartbeat.generation == own:
+            assignment = job.ownership.assignment_for(worker, heartbeat.process)
+            generation = None if assignment is None else assignment.generation
+            if heartbeat.phase == "failed" and heartbeat.generation == generation:
                 return heartbeat
         return None
 
@@ -91,15 +91,20 @@ class TrainingState:
         """
         max_unusable = self._job.plan.train.max_unusable
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
-        if self.has_unusable_data or max_unusable is None or not is_young:
-            return not self.has_unusable_data
-        learned, unusable = map(operator.sub, self._example_counts(), self._initial_counts)
-        if not has_metrics and not learned + unusable:
+        if self.has_unusable_data:
             return False
-        return bool(unusable <= max_unusable * (learned + unusable))
+        if max_unusable is None or not is_young:
+            return True
+
+        trained, unusable = map(operator.sub, self._example_counts(), self._initial_counts)
+        read = trained + unusable
+        if read == 0 and not has_metrics:
+            return False
+        return bool(unusable <= max_unusable * read)
 
     def _example_counts(self) -> tuple[int, int]:
+        """Return the numbers of trained examples and of quarantined records."""
         states = self._job.members.states()
-        return sum(state.examples for state in states), sum(
-            state.quarantine.records for state in states
-        )
+        trained = sum(state.examples for state in states)
+        unusable = sum(state.quarantine.records for state in states)
+        return trained, unusable

@@ -49,7 +49,8 @@ _SAVE_S = 120.0
 # How long a checkpoint waits for the workers to report their metrics for it.
 _COUNTED_S = 2.0
 # Number and length of the waits for in-process workers to pause. A batch may be large.
-_STOP_LOOKS, _STOP_POLL_S = 200, 0.05
+_STOP_LOOKS = 200
+_STOP_POLL_S = 0.05
 # How often a caller that waits for another checkpoint reports the wait.
 _POLL_S = 0.1
 # Leaders free a smaller checkpoint's blocks at their next save, which spares them a call.
@@ -60,16 +61,17 @@ _RELEASE_BYTES = 16 << 20
 class _SavedBlocks:
     """The model updates that the shard leaders saved for one checkpoint, by shard.
 
-    If `is_cut` is True, the workers were paused for the checkpoint, and `counted` is their state at the time.
+    is_cut: Whether the workers were paused for the checkpoint. If so, `worker_state` is their state at the time.
     """
 
-    at: int
-    led: dict[int, ShardLeader]
+    epoch: int
+    leaders: dict[int, ShardLeader]
     blocks: dict[int, SavedBlock] = field(default_factory=dict)
     is_cut: bool = False
-    counted: WorkerState | None = None
+    worker_state: WorkerState | None = None
 
     def heads(self) -> dict[int, Block]:
+        """Return the block header of each shard that had changes to save."""
         return {shard: saved.head for shard, saved in self.blocks.items() if not saved.quiet}
 
 
@@ -92,9 +94,11 @@ class Checkpoints:
         self._suspect = suspect
         self._restore = restore
         self._milestone = milestone
+
         specs = job.layout.specs
         every_s = layer_interval_s(specs, job.plan.serve.layer_sync_interval_s)
         self._layers = None if every_s is None else LayerSchedule(layer_bytes(specs), every_s)
+
         self._commit_lock = threading.RLock()
         self._seal_lock = threading.Lock()
         self._rows: dict[int, Mapping[str, int]] = {}
@@ -134,20 +138,25 @@ class Checkpoints:
         layers: The readers that get large layers even if they are not due.
         """
         with self._sealing_lock():
-            if due := self._add_due_layers(layers):
+            due = self._add_due_layers(layers)
+            if due:  # large layers take longer to seal
                 deadline_s = max(deadline_s, _SEAL_S)
-            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch(), due).at
+            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch(), due).epoch
 
     def _add_due_layers(self, layers: Layers) -> Layers | None:
         """Return the readers that get the layers with the next version, or None if every version has them."""
         job = self._job
         if self._layers is None:
             return None
+
         milestone = self._milestone()
-        if milestone is not None and self._layers.begin_if_due(
+        is_due = milestone is not None and self._layers.begin_if_due(
             job.clock.monotonic_s(), job.members.progress()[0], milestone
-        ):
-            layers |= Layers.SERVED | (Layers.SAVED if job.has_standbys else Layers.OMITTED)
+        )
+        if is_due:
+            layers |= Layers.SERVED
+            if job.has_standbys:
+                layers |= Layers.SAVED
         return layers if job.fleet.replicas else layers & Layers.SAVED
 
     def commit(
@@ -174,12 +183,14 @@ class Checkpoints:
             saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
-            counted, has_metrics = self._worker_state_for(saved)
+
+            worker_state, has_metrics = self._worker_state_for(saved)
             if not is_wanted(has_metrics):
                 return None
+
             self._drop_replaced_blocks(saved, whole=whole)
             crash_point("checkpoint.commit")
-            return self._commit(saved, counted, self._job.ownership.skips)
+            return self._commit(saved, worker_state, self._job.ownership.skips)
 
     def commit_all(
         self,
@@ -196,7 +207,8 @@ class Checkpoints:
         with self.block_checkpoints(requested):
             job = self._job
             saved = self._seal_and_save(whole=True, requested=requested, is_served=is_served)
-            worker = self._worker_state_for(saved)[0] if worker is None else worker
+            if worker is None:
+                worker, _ = self._worker_state_for(saved)
             self._drop_replaced_blocks(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
@@ -212,11 +224,11 @@ class Checkpoints:
         with self._commit_lock:
             newest = self._store.newest
             state = self._job.members.merged_state()
-            known = None if newest is None else read_worker_state(newest)
-            if known is None or state is None:
+            saved_state = None if newest is None else read_worker_state(newest)
+            if saved_state is None or state is None:
                 return
             # A late report or a correction changes the count, but may not move the offsets.
-            if known.positions != state.positions or known.examples != state.examples:
+            if saved_state.positions != state.positions or saved_state.examples != state.examples:
                 self.commit_chains()
 
     def _seal_and_save(
@@ -226,18 +238,19 @@ class Checkpoints:
         with self._sealing_lock():
             epoch = job.epochs.next_epoch()
             is_cut = False
-            counted = None
+            worker_state = None
             layers = self._add_due_layers(
                 Layers.SAVED | (Layers.SERVED if is_served else Layers.OMITTED)
             )
             if job.fleet.stops_at_checkpoints:
-                is_cut, counted = self._seal_between_batches(epoch, layers)
+                is_cut, worker_state = self._seal_between_batches(epoch, layers)
             crash_point("checkpoint.seal")
             saved = self._seal_shards(
                 "seal a checkpoint", _SEAL_S, epoch, layers, whole=whole, requested=requested
             )
         saved.is_cut = is_cut
-        saved.counted = counted
+        saved.worker_state = worker_state
+
         crash_point("checkpoint.save")
         self._save_shards(saved, whole=whole, requested=requested)
         job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
@@ -262,6 +275,7 @@ class Checkpoints:
             lambda _, leader: leader.instance.port.prepare_seal(job.term),
             _SEAL_S,
         )
+
         now_us = job.clock.now_us()
         self.state_request += 1
         self.is_cutting = True
@@ -289,17 +303,19 @@ class Checkpoints:
         for worker in range(job.fleet.workers):
             process = job.fleet.worker_process(worker)
             heartbeat = job.members.last_heartbeat(worker)
-            if process is not None and (
-                heartbeat is None
-                or (heartbeat.process, heartbeat.responded) != (process, self.state_request)
-            ):
+            if process is None:
+                continue
+            if heartbeat is None or heartbeat.process != process:
+                return False
+            if heartbeat.responded != self.state_request:
                 return False
         return True
 
     def _worker_state_for(self, saved: _SavedBlocks) -> tuple[bytes | None, bool]:
         """Return the encoded worker state, and whether its metrics cover the saved blocks."""
         if saved.is_cut:
-            return None if saved.counted is None else saved.counted.encode(), True
+            encoded = None if saved.worker_state is None else saved.worker_state.encode()
+            return encoded, True
         crash_point("checkpoint.wait_for_metrics")
         has_metrics = self._wait_for_worker_state(saved.heads())
         return self._current_worker_state(), has_metrics
@@ -308,29 +324,44 @@ class Checkpoints:
         state = self._job.members.merged_state()
         return None if state is None else state.encode()
 
+    def _row_counts(self) -> dict[str, int]:
+        """Return the number of rows in each table, over all shards."""
+        rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
+        if rows:
+            return rows
+
+        newest = self._store.newest
+        if newest is None or newest.positions:
+            return {}
+        # The checkpoint of a warm start has rows before any shard has reported them.
+        tables = newest.description.tables
+        return {table: count for table, count in newest.rows.items() if table in tables}
+
     def _commit(self, saved: _SavedBlocks, worker: bytes | None, skips: Skips) -> Manifest:
         n_bytes = sum(block.n_bytes for block in saved.blocks.values())
-        rows = _sum_row_counts([self._rows[shard] for shard in sorted(self._rows)])
-        if not rows and (start := self._store.newest) and not start.positions:  # a warm start
-            rows = {name: n for name, n in start.rows.items() if name in start.description.tables}
-        written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
+        rows = self._row_counts()
+        written = WrittenEpoch(saved.heads(), n_bytes, saved.epoch, worker, skips, rows)
+
         try:
             manifest = self._store.commit(written)
         except FileMissingError as error:
             shard = parse_shard_number(error.name)
-            if shard not in saved.led:
+            if shard not in saved.leaders:
                 raise
-            writer = saved.led[shard]
+            writer = saved.leaders[shard]
             raise NotSharedError(
                 f"a checkpoint was not committed, because {error}; check that the machine of "
                 f"{writer.instance.name} ({writer.leader.address}) shares the store, and that nothing "
                 "else deletes its files"
             ) from error
+
         if n_bytes >= _RELEASE_BYTES:
             self._job.fanout.call_all(
                 "free the saved blocks",
-                {shard: saved.led[shard] for shard in written.headers},
-                lambda shard, led: led.instance.port.drop_saved(written.headers[shard].cursor),
+                {shard: saved.leaders[shard] for shard in written.headers},
+                lambda shard, leader: leader.instance.port.drop_saved(
+                    written.headers[shard].cursor
+                ),
                 _SEAL_S,
             )
         return manifest
@@ -349,45 +380,50 @@ class Checkpoints:
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
     ) -> _SavedBlocks:
-        job, now_us = self._job, self._job.clock.now_us()
-        led = job.leaders.by_shard()
-        self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
-        if whole and len(led) < job.shard_count:
+        job = self._job
+        now_us = job.clock.now_us()
+        leaders = job.leaders.by_shard()
+        self.seals += 1
+        self.sealed_s = job.clock.monotonic_s()
+        if whole and len(leaders) < job.shard_count:
             raise ShardUnavailableError("a shard", "its leader is being replaced")
-        answers = job.fanout.call_all(
+
+        responses = job.fanout.call_all(
             what,
-            led,
+            leaders,
             lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us, layers),
             deadline_s,
             requested,
             # The next periodic version does not wait for a slow shard.
             make_deadline_extender("seal") if deadline_s >= _SEAL_S else None,
         )
-        for cursor in answers.results.values():
+
+        for cursor in responses.results.values():
             job.epochs.record(cursor.epoch)
-        if self._layers and layers and answers.errors:
+        if self._layers and layers and responses.errors:
             self._layers.record_failure(job.clock.monotonic_s())
-        self._handle_leader_errors(answers.errors)
+        self._handle_leader_errors(responses.errors)
         if whole:
-            answers.raise_first_error()
-        return _SavedBlocks(epoch, {shard: led[shard] for shard in answers.results})
+            responses.raise_first_error()
+        return _SavedBlocks(epoch, {shard: leaders[shard] for shard in responses.results})
 
     def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
-        upto = saved.at if saved.is_cut else None
-        answers = job.saving.call_all(
+        upto = saved.epoch if saved.is_cut else None
+        responses = job.saving.call_all(
             "save",
-            saved.led,
+            saved.leaders,
             lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
             requested,
             make_deadline_extender("save"),
         )
-        self._handle_leader_errors(answers.errors)
+        self._handle_leader_errors(responses.errors)
         if whole:
-            answers.raise_first_error()
-        saved.blocks = dict(answers.results)
+            responses.raise_first_error()
+
+        saved.blocks = dict(responses.results)
         for shard in saved.heads():
             self._last_errors.pop(shard, None)
         self._drop_replaced_blocks(saved, whole=whole)
@@ -400,7 +436,7 @@ class Checkpoints:
         If a leader is replaced while the manifest is written, the new leader is restored from the store.
         """
         for shard in list(saved.blocks):
-            if self._job.leaders.leader_of(shard) is not saved.led[shard]:
+            if self._job.leaders.leader_of(shard) is not saved.leaders[shard]:
                 if whole:
                     raise ShardUnavailableError(f"shard {shard}", "its leader is being replaced")
                 del saved.blocks[shard]
@@ -429,42 +465,50 @@ class Checkpoints:
             self._job.notify(f"shard {shard} was not saved: {error}")
         self._last_errors[shard] = fault
 
-    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> bool:
-        job = self._job
-        live = job.ownership.live_workers()
-        owned = job.ownership.partition_owners()
+    def _awaited_offsets(self, heads: Mapping[int, Block]) -> dict[str, int]:
+        """Return the saved offsets that the workers' metrics must reach, by partition."""
+        live_workers = self._job.ownership.live_workers()
+        owners = self._job.ownership.partition_owners()
         stored = {chain.shard: chain.positions for chain in self._store.chains}
+
+        # Workers may never report a partition whose offset has not moved.
         moved: dict[str, int] = {}
         for shard, head in heads.items():
-            before = stored[shard]
-            # Workers may never report a partition whose position has not moved.
-            moved |= {
-                partition: at
-                for partition, at in head.positions.items()
-                if at > moved.get(partition, 0) and at > before.get(partition, 0)
-            }
-        awaited = {
-            partition: at
-            for partition, at in moved.items()
+            for partition, offset in head.positions.items():
+                if offset > max(moved.get(partition, 0), stored[shard].get(partition, 0)):
+                    moved[partition] = offset
+
+        return {
+            partition: offset
+            for partition, offset in moved.items()
             # A partition's owner reads it in every pass, under a different name each time.
-            if owned.get(partition, owned.get(strip_pass_suffix(partition))) in live
+            if owners.get(partition, owners.get(strip_pass_suffix(partition))) in live_workers
         }
-        # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
-        between_s = (
-            heartbeat_interval_s(job.fleet.workers) if is_throttled(job.fleet.workers) else 0.0
-        )
-        if awaited and (sharing := job.ownership.taking_turns()):
+
+    def _wait_for_worker_state(self, heads: Mapping[int, Block]) -> bool:
+        """Wait for the workers' metrics of the saved batches, and return whether they arrived."""
+        job = self._job
+        awaited = self._awaited_offsets(heads)
+        workers = job.fleet.workers
+        heartbeat_s = heartbeat_interval_s(workers) if is_throttled(workers) else 0.0
+
+        sharing_workers = job.ownership.taking_turns() if awaited else ()
+        if sharing_workers:
             # One worker's offsets do not show that the others have reported their batches.
-            self.state_request = request = self.state_request + 1
-            beats = job.members.last_heartbeat
-            return job.members.wait_for(
-                lambda: all(beat and beat.responded == request for beat in map(beats, sharing)),
-                _COUNTED_S + between_s,
-            )
-        if job.members.wait_for_metrics(awaited, 2 * between_s):
+            self.state_request += 1
+            request = self.state_request
+
+            def have_all_responded() -> bool:
+                heartbeats = map(job.members.last_heartbeat, sharing_workers)
+                return all(beat and beat.responded == request for beat in heartbeats)
+
+            return job.members.wait_for(have_all_responded, _COUNTED_S + heartbeat_s)
+
+        # In a large job, a request would cost an extra heartbeat from every worker. Wait for the regular ones first.
+        if job.members.wait_for_metrics(awaited, 2 * heartbeat_s):
             return True
         self.state_request += 1
-        return job.members.wait_for_metrics(awaited, _COUNTED_S + between_s)
+        return job.members.wait_for_metrics(awaited, _COUNTED_S + heartbeat_s)
 
 
 def _sum_row_counts(parts: list[Mapping[str, int]]) -> dict[str, int]:

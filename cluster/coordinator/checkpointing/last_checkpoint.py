@@ -30,7 +30,8 @@ _ATTEMPTS = 20
 _PAUSE_S = 0.2
 # How long a finished job waits for a replaced shard to catch up. A user who stops the job expects a quick
 # exit. A user who waits for the end of the stream does not, but cluster calls have a deadline.
-_RETRAIN_S, _RETRAIN_TO_END_S = 10.0, 300.0
+_RETRAIN_S = 10.0
+_RETRAIN_TO_END_S = 300.0
 
 
 class LastCheckpoint:

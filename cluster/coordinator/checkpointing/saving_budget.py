@@ -11,7 +11,8 @@ if TYPE_CHECKING:
 
 # Merging, writing and later compacting a MiB takes 7 to 20 ms. A worker that trains all the time earns both rates,
 # which cost up to a tenth of a core. The rate for wall time lets small checkpoints keep the shortest interval.
-_BYTES_PER_TRAINING_S, _BYTES_PER_WALL_S = 4 << 20, 1 << 20
+_BYTES_PER_TRAINING_S = 4 << 20
+_BYTES_PER_WALL_S = 1 << 20
 # A job with time to spare saves after this much time without training.
 _IDLE_S = 10.0
 # A challenger is served from its checkpoints, and by default a promotion allows it to lag by a minute.

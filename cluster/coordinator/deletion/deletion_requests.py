@@ -32,34 +32,40 @@ def resolve_ids(
     model: ModelDescription, feature: str, ids: Sequence[str], definition: Definition | None
 ) -> dict[str, U64]:
     """Return the distinct identities of a feature's IDs, under its column. Raises SpecError."""
-    known = {entry.name: entry for entry in model.features or () if entry.kind == "categorical"}
-    if feature not in known:
-        names = ", ".join(known) or "none"
+    categorical = {
+        entry.name: entry for entry in model.features or () if entry.kind == "categorical"
+    }
+    if feature not in categorical:
+        names = ", ".join(categorical) or "none"
         raise SpecError(f"{feature!r} is not a categorical feature; give one of: {names}")
-    if feature in _item_features(definition) or any(
-        known[feature].slot in model.tables[t].slots for t in model.tables.keys() & ITEM_TABLES
-    ):
+
+    item_tables = [model.tables[name] for name in model.tables.keys() & ITEM_TABLES]
+    is_in_item_table = any(categorical[feature].slot in table.slots for table in item_tables)
+    if feature in _item_features(definition) or is_in_item_table:
         raise SpecError(f"{feature!r} belongs to the recommended items; withdraw an item instead")
     if not 0 < len(ids) <= MOST_IDS:
         raise SpecError(f"cannot delete {len(ids):,} IDs at once; give 1 to {MOST_IDS:,}")
+
     rounds = json.loads(model.recipe or "{}").get("rounds_fractions", False)
     identities = text_identities(ids, MissingStrings(rounds_fractions=rounds)).view(np.uint64)
-    if (is_shared := is_anonymous(identities)).any():
+    is_shared = is_anonymous(identities)
+    if is_shared.any():
         raise SpecError(
             f"{ids[int(is_shared.argmax())]!r} stands for a missing ID; give a user's own ID"
         )
-    return {dict(known[feature].settings)["column"]: np.unique(identities)}
+    return {dict(categorical[feature].settings)["column"]: np.unique(identities)}
 
 
 def _item_features(definition: Definition | None) -> list[str]:
     """Return the names of the recommended item and its attributes, which a checkpoint does not mark."""
     keys = {} if definition is None else json.loads(definition.text)
-    section = keys.get("bandit") or (keys.get("serve") or {}).get("recommend") or {}
-    if not (
-        item := section.get("item")
-        or (keys.get("candidates") or keys.get("model") or {}).get("item")
-    ):
+    serve = keys.get("serve") or {}
+    section = keys.get("bandit") or serve.get("recommend") or {}
+    model_section = keys.get("candidates") or keys.get("model") or {}
+    item = section.get("item") or model_section.get("item")
+    if not item:
         return []
+
     attributes = [entry["name"] for entry in keys["features"] if entry.get("attribute_of") == item]
     return [item, *attributes, *(section.get("attributes") or ())]
 
@@ -73,54 +79,80 @@ def remaining_data(
 ) -> Iterator[RemainingData]:
     """Yield what may still hold data of a feature's deleted IDs. `plan` is None for a stopped job."""
     if checkpoints:
-        until = "store.keep or ps-admin prune deletes them"
-        age_s = None
-        if plan is not None and plan.store is not None:
-            keep = plan.store.keep
-            age_s = keep.age_s
-            if age_s is None and keep.checkpoints is not None:
-                until = f"{keep.checkpoints:,} newer ones exist (store.keep)"
-                if keep.history_s:
-                    until += f" and {format_duration(keep.history_s)} has passed"
-        yield RemainingData("checkpoints", f"{len(checkpoints):,} checkpoint(s)", until, age_s)
-        what = "their files that newer checkpoints share"
-        until = "the next compaction (store.compact_after), plus the same retention"
-        yield RemainingData("checkpoints", what, until)
-    for name in filter(None, (checkpoint.pinned_by for checkpoint in checkpoints)):
-        yield RemainingData("snapshots", f"snapshot {name}", "you run ps-admin snapshot delete")
-    if plan is None or plan.events is not None:
-        age_s = None if plan is None or plan.events is None else plan.events.keep.age_s
-        yield RemainingData("streams", "the event log", "events.keep deletes the records", age_s)
-    if plan is None or plan.open_join is not None:
-        what = "the joiner's saved input, which yields no more examples"
-        until = "its label windows, join.late_window and join.remember have passed"
-        yield RemainingData("streams", what, until)
-    what = "any examples in the store's folder waiting"
-    yield RemainingData("streams", what, "no checkpoint needs them")
-    yield RemainingData("streams", "input files, topics and quarantine files", "you delete them")
-    tables = {} if plan is None else {table.name: table for table in plan.shards[0].tables}
-    crosses = [
-        (f"the cross {entry.name}", entry.table or "", entry.slot)
-        for entry in model.features or ()
-        if entry.kind == "cross" and feature in entry.members
-    ]
-    crosses += [
-        ("statistics of pairs of IDs", Statistics.table, None),
-        ("pair counts", PAIRS, None),
-    ]
-    for what, table, slot in crosses:
-        if table in model.tables:
-            policies = tables[table].slots if tables else ()
-            ttls = [policy.ttl_s for policy in policies if slot in (None, policy.slot)]
-            ttl_s = None if None in ttls else max(filter(None, ttls), default=None)
-            until = (
-                "they expire in event time" if ttl_s else "a TTL, eviction or reset removes them"
-            )
-            yield RemainingData("crosses", what, until, ttl_s)
-    what = "other IDs' histories and attributes that have the ID as a value"
-    yield RemainingData("crosses", what, "newer values replace it, or those IDs expire")
+        yield from _data_in_checkpoints(checkpoints, plan)
+    yield from _data_in_streams(plan)
+    yield from _data_in_crosses(model, feature, plan)
+
     what = "shared weights, item counts, neighbors and metrics"
     yield RemainingData("aggregates", what, "you train a new model")
     for name in other_models:
         yield RemainingData("models", f"the store of {name}", "you run ps-admin forget on it")
     yield RemainingData("models", "earlier exports, copies and base models", "you delete them")
+
+
+def _data_in_checkpoints(
+    checkpoints: Sequence[Checkpoint], plan: JobConfig | None
+) -> Iterator[RemainingData]:
+    until = "store.keep or ps-admin prune deletes them"
+    age_s = None
+    if plan is not None and plan.store is not None:
+        keep = plan.store.keep
+        age_s = keep.age_s
+        if age_s is None and keep.checkpoints is not None:
+            until = f"{keep.checkpoints:,} newer ones exist (store.keep)"
+            if keep.history_s:
+                until += f" and {format_duration(keep.history_s)} has passed"
+    yield RemainingData("checkpoints", f"{len(checkpoints):,} checkpoint(s)", until, age_s)
+
+    what = "their files that newer checkpoints share"
+    until = "the next compaction (store.compact_after), plus the same retention"
+    yield RemainingData("checkpoints", what, until)
+
+    for checkpoint in checkpoints:
+        if checkpoint.pinned_by:
+            what = f"snapshot {checkpoint.pinned_by}"
+            yield RemainingData("snapshots", what, "you run ps-admin snapshot delete")
+
+
+def _data_in_streams(plan: JobConfig | None) -> Iterator[RemainingData]:
+    if plan is None or plan.events is not None:
+        age_s = None if plan is None or plan.events is None else plan.events.keep.age_s
+        yield RemainingData("streams", "the event log", "events.keep deletes the records", age_s)
+
+    if plan is None or plan.open_join is not None:
+        what = "the joiner's saved input, which yields no more examples"
+        until = "its label windows, join.late_window and join.remember have passed"
+        yield RemainingData("streams", what, until)
+
+    what = "any examples in the store's folder waiting"
+    yield RemainingData("streams", what, "no checkpoint needs them")
+    yield RemainingData("streams", "input files, topics and quarantine files", "you delete them")
+
+
+def _data_in_crosses(
+    model: ModelDescription, feature: str, plan: JobConfig | None
+) -> Iterator[RemainingData]:
+    for entry in model.features or ():
+        table = entry.table or ""
+        if entry.kind == "cross" and feature in entry.members and table in model.tables:
+            yield _expiring_rows(f"the cross {entry.name}", plan, table, entry.slot)
+    if Statistics.table in model.tables:
+        yield _expiring_rows("statistics of pairs of IDs", plan, Statistics.table)
+    if PAIRS in model.tables:
+        yield _expiring_rows("pair counts", plan, PAIRS)
+
+    what = "other IDs' histories and attributes that have the ID as a value"
+    yield RemainingData("crosses", what, "newer values replace it, or those IDs expire")
+
+
+def _expiring_rows(
+    what: str, plan: JobConfig | None, table: str, slot: int | None = None
+) -> RemainingData:
+    """Describe the rows of a table or one of its slots, which last for the longest of their TTLs."""
+    tables = {} if plan is None else {spec.name: spec for spec in plan.shards[0].tables}
+    policies = tables[table].slots if tables else ()
+    ttls = [policy.ttl_s for policy in policies if slot in (None, policy.slot)]
+    ttl_s = None if None in ttls else max(filter(None, ttls), default=None)
+
+    until = "they expire in event time" if ttl_s else "a TTL, eviction or reset removes them"
+    return RemainingData("crosses", what, until, ttl_s)

@@ -27,7 +27,8 @@ _POLL_S = 0.05
 def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bool:
     """Save a deletion. Return whether the shards and reachable replicas have completed it within `wait_s`."""
     job.deletions.change(lambda deletions: deletions.with_ids(ids))
-    version, by_s = job.deletions.current.version, job.clock.monotonic_s() + wait_s
+    version = job.deletions.current.version
+    by_s = job.clock.monotonic_s() + wait_s
     job.fleet.request_heartbeat()
 
     def is_incomplete() -> bool:

@@ -63,7 +63,8 @@ def _replace_leader(
 ) -> FailoverReport:
     job = coordinator.job
     began_s = job.clock.monotonic_s()
-    before = job.leaders.leader_of(shard)
+    old_leader = job.leaders.leader_of(shard)
+
     crash_point("failover.wait_for_standby")
     if not _wait_for_standby(coordinator, shard, requested):
         if job.plan.store is None:
@@ -77,22 +78,27 @@ def _replace_leader(
             raise
         except PsError as error:
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
+
     requested.mark_uncancelable()
     crash_point("failover.elect")
-    coordinator.leadership.ensure_leader(shard, avoid=None if before is None else before.process)
-    led = job.leaders.leader_of(shard)
+    coordinator.leadership.ensure_leader(
+        shard, avoid=None if old_leader is None else old_leader.process
+    )
+
+    leader = job.leaders.leader_of(shard)
     left_s = coordinator.leadership.make_stall_timer(_LED_S)
-    while led is None or led is before or coordinator.leadership.is_electing(shard):
+    while leader is None or leader is old_leader or coordinator.leadership.is_electing(shard):
         if not left_s() or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
         requested.report_waiting(f"another process to lead shard {shard}")
         job.lifecycle.stopped.wait(_POLL_S)
-        led = job.leaders.leader_of(shard)
+        leader = job.leaders.leader_of(shard)
+
     return FailoverReport(
         shard=shard,
         source="store" if coordinator.leadership.sources.get(shard) == "store" else "standby",
-        generation=led.leader.generation,
+        generation=leader.leader.generation,
         epoch=job.epochs.newest,
         positions=_resume_positions(coordinator),
         seconds=job.clock.monotonic_s() - began_s,
@@ -103,10 +109,10 @@ def _wait_for_standby(coordinator: Coordinator, shard: int, requested: WaitRepor
     """Wait briefly for a standby to reach the newest model version, and return whether one did."""
     job = coordinator.job
     epoch = coordinator.checkpoints.seal(layers=Layers.SAVED)
-    by_s = job.clock.monotonic_s() + _CAUGHT_UP_S
-    while job.clock.monotonic_s() < by_s:
-        found = [candidate.status for candidate in coordinator.leadership.candidates(shard)]
-        standbys = [status for status in found if status.role == "following"]
+    deadline_s = job.clock.monotonic_s() + _CAUGHT_UP_S
+    while job.clock.monotonic_s() < deadline_s:
+        statuses = [candidate.status for candidate in coordinator.leadership.candidates(shard)]
+        standbys = [status for status in statuses if status.role == "following"]
         if any(standby.cursor and standby.cursor.epoch >= epoch for standby in standbys):
             return True
         if not standbys:
@@ -120,12 +126,15 @@ def _wait_for_standby(coordinator: Coordinator, shard: int, requested: WaitRepor
 def _resume_positions(coordinator: Coordinator) -> Positions:
     """Return the offset at which each partition resumes, which is the lowest offset among the shards."""
     job = coordinator.job
-    answers = job.fanout.call_all(
+    responses = job.fanout.call_all(
         "report where it resumes",
         job.leaders.by_shard(),
-        lambda _, led: led.instance.port.hello(),
+        lambda _, leader: leader.instance.port.hello(),
         _CALL_TIMEOUT_S,
     )
-    positions = [status.positions for status in answers.results.values()]
+    positions = [status.positions for status in responses.results.values()]
     partitions = sorted({partition for of_shard in positions for partition in of_shard})
-    return {p: min(of_shard.get(p, 0) for of_shard in positions) for p in partitions}
+    return {
+        partition: min(of_shard.get(partition, 0) for of_shard in positions)
+        for partition in partitions
+    }

@@ -90,6 +90,7 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest_window = -1
+
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
         # latest normal guard window.
         newest = self._job.store.newest
@@ -98,6 +99,7 @@ class PublishingGuard:
         )
         # The checkpoints after _good_checkpoint, each with the index of the guard window of its newest example.
         self._later_checkpoints: deque[tuple[int, Cursor]] = deque()
+
         # Whether the shards were rolled back during the current hold. If so, the next normal guard window ends the hold.
         self._has_rolled_back = False
         self._polled_s = self._job.clock.monotonic_s()
@@ -137,6 +139,7 @@ class PublishingGuard:
             if self._job.publishing.hold is not None:
                 self._guard.accept_as_normal()
                 self._release_hold("an operator resumed it")
+
         live = self._collect_worker_statistics()
         self._record_checkpoint()
         for number, seen in self._windows.take_closed_windows(live):
@@ -154,6 +157,7 @@ class PublishingGuard:
                 # If the end of an acceptance were lost, the guard would accept bad data after a restart.
                 self._save_baseline(at_once=self._guard.accepted != accepted)
         self._report_unchecked_windows()
+
         opened = self._windows.current_window(live)
         if opened is not None:
             number, seen, passed = opened
@@ -195,17 +199,27 @@ class PublishingGuard:
     def _served_epoch(self) -> int:
         """Return the epoch of the last good checkpoint once all ready replicas have reverted to it, and 0 until then."""
         job = self._job
-        at = self._job.publishing.checkpoint
-        wanted = {**job.publishing.others, job.plan.name: at}
-        obeyed = [
-            model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
-            for replica in job.members.replica_heartbeats(HEARD_WITHIN_S)
-            for model in replica.models.models
-            if replica.status.ready and model.name in (job.plan.name, replica.models.live)
-            # Ignore a challenger that is this job's model with other label weights. It shares the job's replica.
-            if model.name in wanted or not self._coordinator.models.is_trained_here(model.name)
-        ]
-        return at.epoch if at is not None and obeyed and all(obeyed) else 0
+        checkpoint = job.publishing.checkpoint
+        wanted = {**job.publishing.others, job.plan.name: checkpoint}
+
+        reverted = []
+        for replica in job.members.replica_heartbeats(HEARD_WITHIN_S):
+            for model in replica.models.models:
+                if not replica.status.ready or model.name not in (
+                    job.plan.name,
+                    replica.models.live,
+                ):
+                    continue
+                # Ignore a challenger that is this job's model with other label weights. It shares the job's replica.
+                if model.name not in wanted and self._coordinator.models.is_trained_here(
+                    model.name
+                ):
+                    continue
+                reverted.append(
+                    model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
+                )
+
+        return checkpoint.epoch if checkpoint is not None and reverted and all(reverted) else 0
 
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Return the statistics `seen`, without served predictions unless window `number` began after the last hold."""
@@ -221,6 +235,7 @@ class PublishingGuard:
         now_s = job.clock.monotonic_s()
         passed_s = now_s - self._polled_s
         self._polled_s = now_s
+
         beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
         latest = job.members.worker_heartbeats()
         switch = self._coordinator.history_switch
@@ -228,6 +243,7 @@ class PublishingGuard:
             _, last = switch.heartbeats.popitem()
             if last.observed is not None:
                 self._windows.record((last.process, last.generation), last.observed)
+
         for worker, heartbeat in latest.items():
             if heartbeat.observed is None:
                 continue
@@ -247,14 +263,14 @@ class PublishingGuard:
         rolled_back = self._coordinator.rolled_back
         if rolled_back is not None and rolled_back is not self._last_rollback:
             # Forget the checkpoints from before the rollback, which may have trained on the data that it removed.
-            self._last_rollback, self._good_checkpoint = (
-                rolled_back,
-                self._good_checkpoint if is_held else rolled_back.at,
-            )
+            self._last_rollback = rolled_back
+            if not is_held:
+                self._good_checkpoint = rolled_back.at
             self._later_checkpoints.clear()
             return
         if newest is None or not newest.includes_all_shards:
             return
+
         window = self._windows.window_index_at(newest.event_ts_us)
         is_same_window = bool(self._later_checkpoints) and self._later_checkpoints[-1][0] == window
         self._later_checkpoints.append((window, newest.at))
@@ -304,12 +320,15 @@ class PublishingGuard:
         reasons = tuple(str(alarm) for alarm in self._guard.alarms)
         self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))
         self._has_rolled_back = False
+
         where = "replicas keep their current weights"
         try:
-            if (good := self._pin_last_good()) is not None:
+            good = self._pin_last_good()
+            if good is not None:
                 where = f"replicas revert to the checkpoint of epoch {good.epoch}"
         except PsError as error:
             self._warn_once(str(error), "cannot snapshot the last good checkpoint: ")
+
         self._save_baseline(at_once=True)
         self._report_event("held", f"publishing is held, {where}: {summarize_reasons(reasons)}")
 
@@ -359,6 +378,7 @@ class PublishingGuard:
             present = commit_current_state(coordinator)
             skips = skip_ranges_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
+
         skipped = sum(
             end - begin
             for partition in skips.keys() - {EVENT_TIME}
@@ -384,15 +404,14 @@ class PublishingGuard:
         hold = self._job.publishing.hold
         job.notify(f"guard: {message}")
         if self._webhook is not None:
+            checkpoint = None if hold is None else hold.checkpoint
             self._webhook.post(
                 {
                     "text": f"{job.plan.name}: {message}",
                     "job": job.plan.name,
                     "event": event,
                     "reasons": [] if hold is None else list(hold.reasons),
-                    "epoch": None
-                    if hold is None or hold.checkpoint is None
-                    else hold.checkpoint.epoch,
+                    "epoch": None if checkpoint is None else checkpoint.epoch,
                     "at": datetime.fromtimestamp(job.clock.now_us() / 1e6, UTC).isoformat(),
                 }
             )
@@ -405,8 +424,10 @@ class PublishingGuard:
         store.maintenance.protect_from_pruning(
             lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
         )
-        if (switch := self._coordinator.history_switch) is not None:
+        switch = self._coordinator.history_switch
+        if switch is not None:
             store.maintenance.protect_from_pruning(lambda: [switch.checkpoint])
+
         with store.open_catalog() as catalog:
             location = catalog.location
             held = catalog.take_inventory().pins.get(LAST_GOOD)
@@ -415,6 +436,7 @@ class PublishingGuard:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
                 job.notify(f"guard: starting with a new baseline: {error}")
+
         hold = job.publishing.hold
         if held is None and hold is None:
             return

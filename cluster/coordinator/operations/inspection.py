@@ -28,7 +28,8 @@ def table_statuses(job: CoordinatorContext) -> list[TableStatus]:
     """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
     by_shard = call_all_leaders(job, "tables", lambda port: port.tables())
     return [
-        _merge_tables([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))
+        _merge_tables([of_shard[number] for of_shard in by_shard])
+        for number in range(len(by_shard[0]))
     ]
 
 
@@ -36,12 +37,12 @@ def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[In
     """Return the rows of one feature ID. Raises UnknownTableError, SpecError, ShardUnavailableError."""
     bucket = int(fid_buckets(np.array([fid], dtype=np.uint64))[0])
     shard = int(even_shard_map(job.shard_count)[bucket])
-    led = job.leaders.leader_of(shard)
-    if led is None:
+    leader = job.leaders.leader_of(shard)
+    if leader is None:
         raise ShardUnavailableError(
             f"shard {shard}", "the shard's leader is being replaced; try again shortly"
         )
-    return led.instance.port.inspect_fid(fid, table)
+    return leader.instance.port.inspect_fid(fid, table)
 
 
 def inspect_slot(
@@ -52,7 +53,7 @@ def inspect_slot(
         job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
     )
     return [
-        _merge_slots([mine[number] for mine in by_shard], rows, order)
+        _merge_slots([of_shard[number] for of_shard in by_shard], rows, order)
         for number in range(len(by_shard[0]))
     ]
 
@@ -62,10 +63,10 @@ def expire_rows(
 ) -> dict[str, int]:
     """Delete expired rows and count them by table. ShardUnavailableError may leave the work partly done."""
     freed: dict[str, int] = {}
-    for mine in call_all_leaders(
+    for of_shard in call_all_leaders(
         job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), requested
     ):
-        for table, rows in mine.items():
+        for table, rows in of_shard.items():
             freed[table] = freed.get(table, 0) + rows
     return freed
 
@@ -93,7 +94,7 @@ def _merge_slots(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> 
 
 
 def _reduce_timestamps(
-    of: Callable[[Sequence[int]], int], seconds: Sequence[int | None]
+    choose: Callable[[Sequence[int]], int], seconds: Sequence[int | None]
 ) -> int | None:
     known = [value for value in seconds if value is not None]
-    return of(known) if known else None
+    return choose(known) if known else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -35,16 +35,25 @@ _LEAST_WINDOWS = 20
 _LEVEL = 0.95
 
 
+class _WindowRanking(NamedTuple):
+    """A window's number of examples or requests, and its hit rate, GAUC or AUC."""
+
+    size: int
+    quality: float | None
+
+
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
     choice = coordinator.models
     job = coordinator.job
-    own = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
-    models = {job.plan.name: own}
+    job_metrics = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
+    models = {job.plan.name: job_metrics}
     for name in choice.names:
         followed = choice.followed_model(name)
         if followed is not None:
-            models[name] = own if followed.shares_replica else _read_stored_metrics(followed)
+            models[name] = (
+                job_metrics if followed.shares_replica else _read_stored_metrics(followed)
+            )
     return score_models(models, models.get(choice.live_model) or ProgressiveMetrics())
 
 
@@ -53,11 +62,11 @@ def score_models(
 ) -> dict[str, ModelScore]:
     """Compare each model with the live one: by their ranking if either optimizes only that, or else by log loss."""
     scores = {}
-    for name, own in models.items():
-        if own.spec.is_ranked or live.spec.is_ranked:
-            scores[name] = _compare_rankings(own, live)
+    for name, metrics in models.items():
+        if metrics.spec.is_ranked or live.spec.is_ranked:
+            scores[name] = _compare_rankings(metrics, live)
         else:
-            scores[name] = compare_with_live(_closed_windows(own), _closed_windows(live))
+            scores[name] = compare_with_live(_closed_windows(metrics), _closed_windows(live))
     return {name: score for name, score in scores.items() if score is not None}
 
 
@@ -68,21 +77,25 @@ def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[
     earnings = restore_metrics(job.members.merged_state(), job.plan.train.metrics).earnings
     if earnings is None:
         return {}, {}
-    pending = {}
+
+    # The version of the serving record at which each model was added.
     added = {source.name: source.added for source in choice.record.sources}
+    earliest = min(added.values(), default=0)
+
     values = {}
+    pending = {}
     for name in choice.names:
-        first = max(
-            added.get(model, min(added.values(), default=0)) for model in (name, choice.live_model)
-        )
+        first = max(added.get(name, earliest), added.get(choice.live_model, earliest))
         versions = range(first, choice.record.version + 1)
         pending[name] = earnings.arms.pending_requests(name, earnings.spec.value_weights, versions)
+
         compare = partial(earnings.arms.compare, name, choice.live_model, versions=versions)
-        if (outcome := compare(earnings.spec.value_weights)) is not None:
-            alone = {
+        outcome = compare(earnings.spec.value_weights)
+        if outcome is not None:
+            by_label = {
                 label.name: compare({label.name: 1.0}) for label in earnings.spec.summed_labels
             }
-            labels = {label: result[1] for label, result in alone.items() if result is not None}
+            labels = {label: result[1] for label, result in by_label.items() if result is not None}
             values[name] = ModelValue(*outcome, labels)
     return values, pending
 
@@ -94,33 +107,44 @@ def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
     The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
     common = [
-        (challenger[window], live[window])
-        for window in sorted(challenger.keys() & live.keys())
-        if challenger[window].metrics.examples == live[window].metrics.examples > 0
+        (challenger[span], live[span])
+        for span in sorted(challenger.keys() & live.keys())
+        if challenger[span].metrics.examples == live[span].metrics.examples > 0
     ]
     if not common:
         return None
-    total = combine_summaries([mine.metrics for mine, _ in common])
+
+    total = combine_summaries([window.metrics for window, _ in common])
     if total.log_loss is None:
         return None
-    weights = np.array([mine.metrics.weight for mine, _ in common])
-    apart = [(mine.metrics.log_loss or 0.0) - (its.metrics.log_loss or 0.0) for mine, its in common]
-    difference = _mean_and_margin(np.array(apart), weights)
+
+    weights = np.array([window.metrics.weight for window, _ in common])
+    differences = [
+        (window.metrics.log_loss or 0.0) - (live_window.metrics.log_loss or 0.0)
+        for window, live_window in common
+    ]
+    difference = _mean_and_margin(np.array(differences), weights)
     return ModelScore(total.examples, total.log_loss, total.auc, total.calibration, *difference)
 
 
-def _compare_rankings(own: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
+def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
     spec = replace(
-        own.spec,
+        metrics.spec,
         ranked=(0,),
-        has_labels=own.spec.has_labels and live.spec.has_labels,
-        impressions=own.ranking() is not None and live.ranking() is not None,
+        has_labels=metrics.spec.has_labels and live.spec.has_labels,
+        impressions=metrics.ranking() is not None and live.ranking() is not None,
     )
-    mine = _ranking_by_window(own, spec)
-    its = _ranking_by_window(live, spec)
-    common = [(*mine[key], its[key][1]) for key in sorted(mine.keys() & its.keys())]
-    if not (common := [row for row in common if None not in row]):
+
+    windows = _ranking_by_window(metrics, spec)
+    live_windows = _ranking_by_window(live, spec)
+    common = [
+        (windows[key].size, windows[key].quality, live_windows[key].quality)
+        for key in sorted(windows.keys() & live_windows.keys())
+        if windows[key].quality is not None and live_windows[key].quality is not None
+    ]
+    if not common:
         return None
+
     sizes, values, of_live = np.array(common).T
     loss = 1 - float(np.average(values, weights=sizes))
     difference = _mean_and_margin(of_live - values, sizes)
@@ -129,18 +153,20 @@ def _compare_rankings(own: ProgressiveMetrics, live: ProgressiveMetrics) -> Mode
 
 def _ranking_by_window(
     metrics: ProgressiveMetrics, spec: MetricsSpec
-) -> dict[tuple[int, ...], tuple[int, float | None]]:
-    """Return each closed window's size and its hit rate, GAUC or AUC. Comparable windows have equal keys."""
+) -> dict[tuple[int, ...], _WindowRanking]:
+    """Return the ranking quality of each closed window. Comparable windows have equal keys."""
     if not spec.has_labels:
         sampled = metrics.retrieval.windows()[:-1] if metrics.retrieval else []
-        return {(*span, top.k): (top.requests, top.hit_rate) for *span, top in sampled}
-    return {
-        (*span, window.metrics.examples): (
-            window.metrics.examples,
-            window.ranking.gauc if spec.impressions and window.ranking else window.metrics.auc,
-        )
-        for span, window in _closed_windows(metrics).items()
-    }
+        return {
+            (*span, top.k): _WindowRanking(top.requests, top.hit_rate) for *span, top in sampled
+        }
+
+    rankings: dict[tuple[int, ...], _WindowRanking] = {}
+    for (begin_us, end_us), window in _closed_windows(metrics).items():
+        size = window.metrics.examples
+        quality = window.ranking.gauc if spec.impressions and window.ranking else window.metrics.auc
+        rankings[begin_us, end_us, size] = _WindowRanking(size, quality)
+    return rankings
 
 
 def _mean_and_margin(differences: F64, weights: F64) -> tuple[float, float | None]:

@@ -35,14 +35,22 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     reports = _replica_reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
     values, pending = model_values(coordinator) if scored else ({}, {})
-    found = []
+
+    models = []
     for name in sorted(choice.names, key=lambda name: name != choice.live_model):
         statuses = [model for report in reports for model in report.models if model.name == name]
         ready = [report for report in reports if _is_ready(report, name)]
-        behind = [by for report in ready if (by := _model_lag_s(report, name)) is not None]
+        behind = _known_lags_s(ready, name)
         label: Literal["live", "candidate"] = "live" if name == choice.live_model else "candidate"
         faults = [choice.faults.get(name), *(status.fault for status in statuses)]
-        found.append(
+        is_trained_here = choice.is_trained_here(name)
+        trainer = (
+            _own_trainer_status(coordinator)
+            if is_trained_here
+            else choice.trainers.trainer_of(name)
+        )
+
+        models.append(
             ServedModel(
                 name=name,
                 label=label,
@@ -58,12 +66,10 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 score=scores.get(name),
                 value=values.get(name),
                 pending_requests=pending.get(name),
-                trainer=_own_trainer_status(coordinator)
-                if choice.is_trained_here(name)
-                else choice.trainers.trainer_of(name),
+                trainer=trainer,
             )
         )
-    return found
+    return models
 
 
 def _own_trainer_status(coordinator: Coordinator) -> Trainer:
@@ -97,6 +103,7 @@ def add_model(
     requested.report_waiting("the store of the other job")
     model = choice.read(source)
     requested.end_wait()
+
     if model.name in choice.names:
         raise SpecError(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
@@ -243,6 +250,11 @@ def _model_lag_s(report: ModelsReport, name: str) -> float | None:
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
 
 
+def _known_lags_s(ready: Iterable[ModelsReport], name: str) -> list[float]:
+    lags_s = [_model_lag_s(report, name) for report in ready]
+    return [lag_s for lag_s in lags_s if lag_s is not None]
+
+
 def _check_model_ready(
     name: str,
     reports: list[ModelsReport],
@@ -253,17 +265,15 @@ def _check_model_ready(
     """Raise SpecError if the model is not ready to take all traffic."""
     ready = [report for report in reports if _is_ready(report, name)]
     if not reports or len(ready) < len(reports):
-        faults = [
-            status.fault
-            for report in reports
-            if (status := _model_status(report, name)) is not None
-        ]
+        statuses = [_model_status(report, name) for report in reports]
+        faults = [status.fault for status in statuses if status is not None]
         why = fault or next((fault for fault in faults if fault is not None), None)
         raise SpecError(
             f"{name} is ready on {len(ready)} of {len(reports)} replicas"
             + (f": {why}" if why else "; it is still loading, so try again in a moment")
         )
-    behind = [by for report in ready if (by := _model_lag_s(report, name)) is not None]
+
+    behind = _known_lags_s(ready, name)
     if len(behind) < len(ready):
         raise SpecError(
             f"{name} has not trained on anything yet; wait until its job has trained on some data"
@@ -288,7 +298,9 @@ def _check_request_columns(
     known = set(input_fields(coordinator.plan.examples.features))
     for name in choice.names:
         followed = choice.followed_model(name)
-        known |= set() if followed is None else set(input_fields(followed.features))
+        if followed is not None:
+            known.update(input_fields(followed.features))
+
     fields = input_fields(model.features)
     new = [name for name in fields if name not in known]
     required = [name for name in new if fields[name].required]

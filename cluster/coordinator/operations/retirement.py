@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 # Retiring pauses training for two checkpoints, so it waits until this many offsets are unused.
 _FEWEST = 100
 # No partitions are assigned during an attempt, so it gives up soon, and backs off.
-_WAIT_S, _LONGEST_RETRY_S = 5.0, 600.0
+_WAIT_S = 5.0
+_LONGEST_RETRY_S = 600.0
 _WHAT = "moving the offsets of deleted input files"
 
 

@@ -47,7 +47,8 @@ _SILENT_BEATS = 5
 # Workers start one after another, so wait this long for enough of them before the first assignment.
 _SETTLE_S = 3.0
 # How often to list the partitions, which may be slow. A live source is listed more often, to find new partitions soon.
-_POLL_S, _LIVE_POLL_S = 10.0, 1.0
+_POLL_S = 10.0
+_LIVE_POLL_S = 1.0
 _SHUFFLED = (
     "records with equal event times or none are shuffled; to train in file order, set "
     "source.shuffle: false"
@@ -85,13 +86,15 @@ class Partitions:
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
-        found = self.names_in_stage(self.stage, known)
-        if not self._has_reported_shuffle and any(FilePart.from_name(name).order for name in found):
+        listed = self.names_in_stage(self.stage, known)
+        if not self._has_reported_shuffle and any(
+            FilePart.from_name(name).order for name in listed
+        ):
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
             self.drifting = self.source.drifting_columns()
-        gone = sorted(self.uneven.difference(found))
-        return [*found, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
+        gone = sorted(self.uneven.difference(listed))
+        return [*listed, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 
     def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
@@ -132,22 +135,26 @@ class Partitions:
         """
         self.source.resume(positions_in_all_passes(positions, passes), event_ts_us)
         stages = {
-            None if found is None else found[0] for found in map(parse_stage_partition, positions)
+            None if parsed is None else parsed[0]
+            for parsed in map(parse_stage_partition, positions)
         }
         if not stages:
             self.stage = None if self.staged is None else "history"
             return
-        if (None in stages) == (self.staged is not None):
+
+        was_staged = None not in stages
+        is_staged = self.staged is not None
+        if was_staged != is_staged:
             how = (
-                "without stages, but the job has them"
-                if None in stages
-                else "in stages, but the job has none"
+                "in stages, but the job has none"
+                if was_staged
+                else "without stages, but the job has them"
             )
             raise SpecError(
                 f"the stored model was trained {how}, so records would be trained on twice. Undo that "
                 "change, or give the job a new store and use init_from to start from this model"
             )
-        if None not in stages:
+        if was_staged:
             self.stage = "live" if "live" in stages else "history"
             self.source.match_partitions(list(positions))
 
@@ -156,9 +163,10 @@ class Partitions:
         if self.source.has_retention:
             # With several passes, keep all records, because the next pass reads from offset 0. A job with a history
             # and a live stage is exempt, because it reads its live stream only once.
-            at = positions if passes == 1 or self.staged is not None else {}
+            offsets = positions if passes == 1 or self.staged is not None else {}
             self.source.retain_from(
-                job, {partition: at.get(partition, 0) for partition in self.source.partitions()}
+                job,
+                {partition: offsets.get(partition, 0) for partition in self.source.partitions()},
             )
 
 
@@ -191,6 +199,7 @@ class PartitionOwnership:
         self._store = store
         self._clock = clock
         self._is_fit = is_fit
+
         # Acquire these locks in this order. Listing partitions may be slow.
         self._listing_lock = threading.Lock()
         self._lock = threading.Lock()
@@ -200,6 +209,7 @@ class PartitionOwnership:
         self._in_use: frozenset[str] = frozenset()
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
+
         self._retired_files: list[str] = []
         self._retired: set[str] = set()
         self._retired_offsets: Positions = {}
@@ -227,11 +237,17 @@ class PartitionOwnership:
     def partition_owners(self) -> dict[str, int]:
         """Return the worker that owns each partition, or one of those that take turns at it."""
         owners = self._owners
-        return {p: w for w, owner in owners.items() for p in owner.assignment.partitions}
+        return {
+            partition: worker
+            for worker, owner in owners.items()
+            for partition in owner.assignment.partitions
+        }
 
     def taking_turns(self) -> list[int]:
         """Return the workers that take turns at the same partitions, if any do."""
-        return sorted(w for w, owner in self._owners.items() if owner.assignment.members > 1)
+        return sorted(
+            worker for worker, owner in self._owners.items() if owner.assignment.members > 1
+        )
 
     @property
     def is_in_history(self) -> bool:
@@ -269,16 +285,19 @@ class PartitionOwnership:
         limit = self._parallelism.worker_limit(self._fleet.workers)
         if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
             return []
+
         self._load_retired_offsets()
         self._poll_partitions()
         names = self._known_partitions
         if names != self._saved_names and self._partitions.source.needs_saved_names:
             self._store.save_partition_names(names)
             self._saved_names = names
+
         limit, takes_turns = self._sharing.choose(names, self._parallelism, self._fleet.workers)
         self.returned = self._retired.intersection(self._known_partitions)
         if must_wait(set(self._known_partitions)):
             return []
+
         with self._lock:
             if retired_offset_files(self._saved_positions()) != self._retired_files:
                 return []  # a rollback has just made the result of _load_retired_offsets() outdated
@@ -286,6 +305,7 @@ class PartitionOwnership:
                 return []  # `names` is outdated, as after a switch between the history and live stages
             live = self.live_workers()
             changed = self._rebalance_partitions(live, limit.workers, takes_turns=takes_turns)
+
         if not self.is_stopping:  # workers exit when the job stops, so do not report them as down
             is_short = len(live) < limit.workers
             self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
@@ -307,9 +327,9 @@ class PartitionOwnership:
         uneven: The partitions in which the shards are now at different offsets.
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
-        is_other = stage is not None and self._partitions.stage not in (None, stage)
-        with self._listing_lock if is_other else nullcontext(), self._lock:
-            if is_other:
+        changes_stage = stage is not None and self._partitions.stage not in (None, stage)
+        with self._listing_lock if changes_stage else nullcontext(), self._lock:
+            if changes_stage:
                 self._known_partitions = tuple(
                     sorted(self._partitions.names_in_stage(stage, self._in_use))
                 )
@@ -317,26 +337,31 @@ class PartitionOwnership:
             self.skips = dict(skips)
             self._members.reset(state, self._store.generation + 1)
             self._owners = {}
-            if is_other:
+            if changes_stage:
                 # Set the stage last. Otherwise another thread could see the new stage with the old stage's finished
                 # workers, and conclude that the new stage is finished.
-                self._partitions.stage, self._partitions.uneven = stage, frozenset()
+                self._partitions.stage = stage
+                self._partitions.uneven = frozenset()
             if uneven:
                 self._partitions.uneven = uneven
                 self._known_partitions = tuple(sorted(uneven.union(self._known_partitions)))
 
     def _saved_positions(self) -> Positions:
-        return {} if (newest := self._store.newest) is None else newest.positions
+        newest = self._store.newest
+        return {} if newest is None else newest.positions
 
     def _load_retired_offsets(self) -> None:
         saved = self._saved_positions()
-        if (files := retired_offset_files(saved)) != self._retired_files:
+        files = retired_offset_files(saved)
+        if files != self._retired_files:
             positions = load_retired_offsets(
                 self._store.require_store("reading offsets").location, saved
             )
             self.record_positions(positions)
             self._retired_offsets = {
-                partition: at for partition, at in positions.items() if partition not in saved
+                partition: offset
+                for partition, offset in positions.items()
+                if partition not in saved
             }
             self._retired = set(map(strip_pass_suffix, self._retired_offsets))
             self._retired_files = files
@@ -353,17 +378,22 @@ class PartitionOwnership:
                 self._polled_s = now_s
 
     def _build_assignment(
-        self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
+        self,
+        generation: int,
+        partitions: tuple[str, ...],
+        state: WorkerState | None,
+        *,
+        is_fresh: bool,
     ) -> Assignment:
         total = len(self._known_partitions) - len(self.returned)
         # A worker adds to the metrics in `state` only if it had no assignment and now gets all partitions. Otherwise it
         # counts from zero, because `state` may lack counts that the partitions' earlier owners have yet to report.
-        continues = is_fresh and len(own) == total
+        continues = is_fresh and len(partitions) == total
         if state is not None and not continues:
             # Send only the state that the worker still needs, such as the popularity baseline's click counts.
             state = replace(state, metrics=state_kept_after_reset(state.metrics))
-        retired = self._retired_offsets if own else {}
-        return Assignment(generation, own, self.skips, state, continues, total, retired)
+        retired = self._retired_offsets if partitions else {}
+        return Assignment(generation, partitions, self.skips, state, continues, total, retired)
 
     def _rebalance_partitions(
         self, live: dict[int, str], limit: int, *, takes_turns: bool
@@ -373,41 +403,50 @@ class PartitionOwnership:
             for worker, owner in self._owners.items()
             if live.get(worker) == owner.process
         }
+
+        # Prefer the workers that already have partitions.
         active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
         ready = set(self._known_partitions) - self.returned
         rotation = sorted(active) if takes_turns and ready and len(active) > 1 else []
-        wanted = dict.fromkeys(live, ()) | (
-            dict.fromkeys(rotation, tuple(sorted(ready)))
-            or assign_partitions(ready, active, before)
-        )
+        wanted: dict[int, tuple[str, ...]] = dict.fromkeys(live, ())
+        if rotation:
+            wanted |= dict.fromkeys(rotation, tuple(sorted(ready)))
+        else:
+            wanted |= assign_partitions(ready, active, before)
+
         # Workers that take turns share one fencing token. If one joins or leaves, all of them need a new assignment.
         earlier = self.taking_turns()
-        regrouped = {*earlier, *rotation} if rotation != earlier or earlier - before.keys() else ()
-        changed = sorted(
-            worker
-            for worker, own in wanted.items()
-            # The last condition finds a worker that owned all partitions until new ones appeared. It needs a new
-            # assignment, which tells it to keep in step with the other workers.
-            if before.get(worker) != own
-            or worker in regrouped
-            or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(ready)
-        )
+        has_lost_member = not set(earlier).issubset(before)
+        regrouped = {*earlier, *rotation} if rotation != earlier or has_lost_member else set()
+
+        def needs_assignment(worker: int) -> bool:
+            if before.get(worker) != wanted[worker] or worker in regrouped:
+                return True
+            # A worker that owned all partitions until new ones appeared must now keep in step with the others.
+            count = len(wanted[worker])
+            owned_all = count > 0 and count == self._owners[worker].assignment.partitions_in_job
+            return owned_all and count < len(ready)
+
+        changed = sorted(filter(needs_assignment, wanted))
         if not changed and self._owners.keys() <= wanted.keys():
             return []
+
         kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
         if changed:
             generation = self._store.next_generation()
             state = self._members.merged_state()
             for worker in changed:
-                given = self._build_assignment(
+                assignment = self._build_assignment(
                     generation,
                     wanted[worker],
                     state,
                     is_fresh=worker not in before and not regrouped,
                 )
                 if worker in rotation:
-                    given = replace(given, member=rotation.index(worker), members=len(rotation))
-                kept[worker] = _Owner(live[worker], given)
+                    assignment = replace(
+                        assignment, member=rotation.index(worker), members=len(rotation)
+                    )
+                kept[worker] = _Owner(live[worker], assignment)
         self._owners = kept
         return changed
 
@@ -425,18 +464,20 @@ def assign_partitions(
     taken = set[str]()
     kept: dict[int, list[str]] = {}
     for worker in sorted(workers):
-        own = sorted((set(before.get(worker, ())) & known) - taken)
-        taken.update(own)
-        kept[worker] = own
-    least, more = divmod(len(known), len(kept))
+        owned = sorted((set(before.get(worker, ())) & known) - taken)
+        taken.update(owned)
+        kept[worker] = owned
+
+    least, remainder = divmod(len(known), len(kept))
     # The workers that already have the most partitions get the remainder.
     ranked = sorted(kept, key=lambda worker: (-len(kept[worker]), worker))
-    quota = {worker: least + (rank < more) for rank, worker in enumerate(ranked)}
-    for worker, own in kept.items():
-        del own[quota[worker] :]
-    given = {partition for own in kept.values() for partition in own}
-    homeless = sorted(known - given, reverse=True)
+    quota = {worker: least + (rank < remainder) for rank, worker in enumerate(ranked)}
+    for worker, owned in kept.items():
+        del owned[quota[worker] :]
+
+    assigned = {partition for owned in kept.values() for partition in owned}
+    unassigned = sorted(known - assigned, reverse=True)
     for worker in sorted(kept):
         while len(kept[worker]) < quota[worker]:
-            kept[worker].append(homeless.pop())
-    return {worker: tuple(sorted(own)) for worker, own in kept.items()}
+            kept[worker].append(unassigned.pop())
+    return {worker: tuple(sorted(owned)) for worker, owned in kept.items()}

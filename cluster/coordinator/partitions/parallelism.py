@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import pairwise
 from math import ceil, exp, inf
 from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
@@ -16,7 +17,9 @@ if TYPE_CHECKING:
 # Parallel workers compute stale gradients, which harm a new model because it changes quickly. So a job may use
 # N workers only after it has trained on N * _EXAMPLES examples. The examples per worker are adjusted to fill at least
 # _FEWEST_BATCHES batches and at most _MOST_BATCHES batches.
-_EXAMPLES, _FEWEST_BATCHES, _MOST_BATCHES = 1 << 18, 64, 1_024
+_EXAMPLES = 1 << 18
+_FEWEST_BATCHES = 64
+_MOST_BATCHES = 1_024
 # A worker cannot see the events in the batches that other workers train on at the same time. The lag is the event time
 # that those batches cover, and this is its default limit. On a news log, this much lag raises log loss by about 1%.
 _LAG_S = 240.0
@@ -30,7 +33,8 @@ _RECOMMENDER_LAG_S = 60.0
 _LIVE_LAG_S = 40.0
 # Changing the number of workers interrupts them. To make that rare, the event rate is averaged over a day, and workers
 # are removed only if the lag exceeds its limit by the factor _TOLERANCE.
-_MEAN_OVER_S, _TOLERANCE = 86_400.0, 1.5
+_MEAN_OVER_S = 86_400.0
+_TOLERANCE = 1.5
 # Each sample of the event rate spans this many batches. Shorter ones are noisy, as workers report at different times.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
@@ -56,7 +60,10 @@ class Parallelism:
         self._examples_per_worker = min(
             max(_EXAMPLES, _FEWEST_BATCHES * batch), _MOST_BATCHES * batch
         )
-        self._examples, self._next_estimate = 0, self._examples_per_worker / 4
+
+        self._examples = 0
+        self._next_estimate = self._examples_per_worker / 4
+        # The count of examples, the event time and the monotonic time at which the current sample began.
         self._sample_start = 0, 0, 0.0
         self._keeps_up = False
         # Rates are in examples per second of event time. `_rate` decides the number of workers. It follows the mean
@@ -76,7 +83,9 @@ class Parallelism:
         elapsed_s = (event_ts_us - first_us) / 1e6
         if first_us and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
+
         self._sample_start = examples, event_ts_us, live_s or 0.0
+        # Workers that catch up with a backlog pass through event time much faster than real time.
         self._keeps_up = live_s is not None and (not first_us or elapsed_s < 2 * (live_s - first_s))
         # If the event time has not advanced, the rate is very high, unless the job makes several passes. Then discard
         # the sample, because the latest event time stops advancing after the first pass.
@@ -97,21 +106,24 @@ class Parallelism:
         counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
         if not counts and metrics.retrieval is not None:
             counts = [
-                (own.end_us, round(own.summary.events)) for own in metrics.retrieval.windows()
+                (window.end_us, round(window.summary.events))
+                for window in metrics.retrieval.windows()
             ]
+
         # Skip the first and the last interval of the metrics, because they are incomplete.
         examples = 0
         elapsed_s = 0.0
-        for at in range(len(counts) - 2, 0, -1):
+        for (begin_us, _), (end_us, count) in reversed(list(pairwise(counts[:-1]))):
             if elapsed_s < _MEAN_OVER_S:
-                examples += counts[at][1]
-                elapsed_s += (counts[at][0] - counts[at - 1][0]) / 1e6
+                examples += count
+                elapsed_s += (end_us - begin_us) / 1e6
         if examples:
             self._add_sample(examples, elapsed_s)
 
     def _add_sample(self, examples: int, elapsed_s: float) -> None:
         self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
         elapsed_s = examples / median_low(self._sampled_rates)  # the median discards an outlier
+
         kept = exp(-elapsed_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
         self._recent_s = kept * self._recent_s + elapsed_s
@@ -123,6 +135,7 @@ class Parallelism:
         limits = [WorkerLimit(workers)]
         if self._train.active_workers == "all":
             return limits[0]
+
         if self._cpus is not None:
             reason = f"this process can use {self._cpus} CPU(s); add CPUs, or use --cluster"
             limits.append(WorkerLimit(self._cpus, reason))
@@ -135,6 +148,7 @@ class Parallelism:
         return min(limits, key=lambda limit: limit.workers)
 
     def _limit_by_lag(self, workers: int, *, takes_turns: bool) -> WorkerLimit:
+        """Limit the workers so that the lag, (workers - 1) * batch / rate, stays within its limit."""
         train = self._train
         batch = self._batch
         lag_s = _LAG_S
@@ -155,6 +169,7 @@ class Parallelism:
             # A recommender's batches grow if the event rate is high. A second worker also needs a high event rate, so
             # assume that the batches have reached their largest size by then.
             batch = train.batch_size << train.growth.most_doublings
+
         if (workers - 1) * batch <= lag_s * self._rate:
             return WorkerLimit(workers)
         active = _floor_power_of_two(1 + lag_s * self._rate / batch)
@@ -165,4 +180,4 @@ class Parallelism:
 
 def _floor_power_of_two(workers: float) -> int:
     """Round down to a power of two, so that the number of workers changes rarely. Each change interrupts training."""
-    return 1 << max(int(workers), 1).bit_length() - 1
+    return 1 << (max(int(workers), 1).bit_length() - 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import pairwise
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
 from trilith.ingest.errors import SourceError
@@ -26,6 +26,13 @@ if TYPE_CHECKING:
 _SAMPLED_PARTITIONS = 5
 
 
+class _Period(NamedTuple):
+    """A half-open range of event times."""
+
+    begin_us: int
+    end_us: int
+
+
 class Sharing:
     """Chooses between separate partitions for each worker and taking turns, whichever keeps more workers busy."""
 
@@ -38,28 +45,33 @@ class Sharing:
         self._source = source
         self._train = train
         self._event_time = event_time
-        self._periods: dict[str, tuple[int, int] | None] = {}
+        self._periods: dict[str, _Period | None] = {}
 
     def choose(
         self, names: Sequence[str], parallelism: Parallelism, workers: int
     ) -> tuple[WorkerLimit, bool]:
         """Return how many workers should read these partitions, and whether they take turns."""
         limit = parallelism.worker_limit(workers)
-        if workers == 1 or not names:
-            return (limit if names else WorkerLimit(0, "the stream has no partitions yet")), False
+        if not names:
+            return WorkerLimit(0, "the stream has no partitions yet"), False
+        if workers == 1:
+            return limit, False
+
         source, _ = source_for_partitions(self._source, names)
         is_live = source.is_live
         parallel = len(names) if is_live or self._are_parallel(source, names) else 1
         if parallel > limit.workers or parallel >= workers:
             return limit, False
-        if obstacle := "add partitions to the live stream" if is_live else self._obstacle():
-            found = "" if parallel == len(names) else ", which must be read together"
-            reason = f"the stream has {len(names)} partition(s){found}; {obstacle}"
+
+        obstacle = "add partitions to the live stream" if is_live else self._obstacle()
+        if obstacle:
+            remark = "" if parallel == len(names) else ", which must be read together"
+            reason = f"the stream has {len(names)} partition(s){remark}; {obstacle}"
             return WorkerLimit(parallel, reason), False
+
         in_turns = parallelism.worker_limit(workers, takes_turns=True)
-        return in_turns._replace(
-            workers=max(in_turns.workers, parallel)
-        ), in_turns.workers > parallel
+        takes_turns = in_turns.workers > parallel
+        return in_turns._replace(workers=max(in_turns.workers, parallel)), takes_turns
 
     def _obstacle(self) -> str | None:
         """Return why the workers cannot take turns, and what to change, or None if they can."""
@@ -82,27 +94,46 @@ class Sharing:
             return not any(order and order.mixes_files for order in orders)
         if len(names) == 1 or self._train.max_drift_s is not None:
             return True
-        last = _SAMPLED_PARTITIONS - 1
-        spread = {names[(len(names) - 1) * at // last] for at in range(last + 1)}
-        sample = sorted(spread | {names[1]} if self._obstacle() else spread)
-        for name in sample:
-            if name not in self._periods:
-                self._periods[name] = _first_period(source, name, self._event_time)
-        if not (periods := [period for name in sample if (period := self._periods[name])]):
+        periods = self._sample_periods(source, names, self._event_time)
+        if not periods:
             return True
+
         # If workers cannot take turns, False would leave only one worker. So return True if any partitions overlap.
         if self._obstacle():
-            return any(begin < end for (_, end), (begin, _) in pairwise(periods))
-        begins, ends = zip(*periods, strict=True)
-        together = sum(1 for b, e in periods if b < median_low(ends) and e > median_high(begins))
-        return 2 * together > len(periods)
+            return any(second.begin_us < first.end_us for first, second in pairwise(periods))
+
+        # Otherwise, most partitions must overlap with the median period.
+        begin_us = median_high(period.begin_us for period in periods)
+        end_us = median_low(period.end_us for period in periods)
+        overlapping = sum(
+            period.begin_us < end_us and period.end_us > begin_us for period in periods
+        )
+        return 2 * overlapping > len(periods)
+
+    def _sample_periods(
+        self, source: Source, names: Sequence[str], spec: EventTimeSpec
+    ) -> list[_Period]:
+        """Return the first periods of evenly spaced partitions, in the order of their names."""
+        steps = _SAMPLED_PARTITIONS - 1
+        sample = {names[(len(names) - 1) * step // steps] for step in range(_SAMPLED_PARTITIONS)}
+        if self._obstacle():
+            sample.add(names[1])  # so that two neighbors are compared
+
+        periods = []
+        for name in sorted(sample):
+            if name not in self._periods:
+                self._periods[name] = _first_period(source, name, spec)
+            periods.append(self._periods[name])
+        return [period for period in periods if period is not None]
 
 
-def _first_period(source: Source, name: str, spec: EventTimeSpec) -> tuple[int, int] | None:
-    """Return the range [begin, end) of the event times in a partition's first chunk, if it has any."""
+def _first_period(source: Source, name: str, spec: EventTimeSpec) -> _Period | None:
+    """Return the range of the event times in a partition's first chunk, if it has any."""
     with suppress(SourceError):  # the worker that reads the partition reports the error
-        chunk = next(chunks := source.read(name, 0), None)
+        chunks = source.read(name, 0)
+        chunk = next(chunks, None)
         close_stream(chunks)
-        if chunk is not None and (times := parsable_event_times(chunk, spec, chunk.span.end)):
-            return min(times), max(*times, min(times) + 1)
+        times = [] if chunk is None else parsable_event_times(chunk, spec, chunk.span.end)
+        if times:
+            return _Period(min(times), max(*times, min(times) + 1))
     return None

@@ -41,22 +41,23 @@ def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skip
             "cannot skip a range of event times, because the job has no event_time column; give offsets "
             "with --skip"
         )
+
     passes = plan.train.passes
-    known = [
-        *plan.source.partitions(),
-        *(p for number in range(1, passes) for p in SourcePass(plan.source, number).partitions()),
-    ]
+    known = list(plan.source.partitions())
+    for number in range(1, passes):
+        known += SourcePass(plan.source, number).partitions()
     target = replace(target, positions=load_retired_offsets(store.location, target.positions))
+
     # The guard also skips records of files that have been deleted since.
     read = (
         load_retired_offsets(store.location, store.require_checkpoint().positions) if skips else {}
     )
-    skips = union_ranges(
-        *(
-            {name if name in read or name == EVENT_TIME else _find_partition(name, known): ranges}
-            for name, ranges in skips.items()
-        )
-    )
+    resolved = []
+    for name, ranges in skips.items():
+        partition = name if name in read or name == EVENT_TIME else _find_partition(name, known)
+        resolved.append({partition: ranges})
+    skips = union_ranges(*resolved)
+
     learned = _trained_ranges(target, skips, passes)
     if learned:
         before = _last_epoch_before_skips(store, skips, passes)
@@ -85,6 +86,7 @@ def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest)
             f"not rolling back to checkpoint {good.at.epoch}, which has trained on records that an "
             "operator's rollback removed; check the model, and then run ps-admin resume publishing"
         )
+
     ends = load_retired_offsets(store.location, present.positions)
     read = union_ranges({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
     names = [name for name in read if name in ends or name == EVENT_TIME]
@@ -98,6 +100,7 @@ def _find_partition(name: str, known: Sequence[str]) -> str:
     """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:
         return name
+
     of_file = [
         partition
         for partition, title in display_names(known).items()

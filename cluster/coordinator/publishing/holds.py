@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 # How long a caller waits for a change to be saved. Saving then continues in the background.
 _WAIT_S = 5.0
 # Retries back off, because each one lists the stores, and another job's store may be read-only.
-_FIRST_RETRY_S, _LAST_RETRY_S = 1.0, 60.0
+_FIRST_RETRY_S = 1.0
+_LAST_RETRY_S = 60.0
 # A checkpoint that starts later than this after a pause would hold updates that the pause must keep out.
 _PROMPT_S = 1.0
 
@@ -49,6 +50,7 @@ class HoldManager:
         self._checkpoints = checkpoints
         self._lock = threading.Lock()
         self._save_lock = threading.Lock()
+        # Counts the changes of the state, so that a slow save can tell that it is out of date.
         self._changes = 0
         self.is_training_paused = False
         # The stores of other jobs that may have a snapshot of this job.
@@ -61,7 +63,9 @@ class HoldManager:
 
     def restore(self, *, is_successor: bool) -> None:
         """Restore the saved state, before any worker or replica reports. Raises StoreUnavailableError."""
-        job, state, record = self._job, self._job.publishing, self._models.load()
+        job = self._job
+        state = job.publishing
+        record = self._models.load()
         held = record.held
         if record.is_training_paused:
             self._update_training(is_paused=True)
@@ -73,17 +77,23 @@ class HoldManager:
             self._store.maintenance.protect_from_pruning(lambda: [state.checkpoint])
         if held is None:
             return
-        at = held.checkpoint
+
+        cursor = held.checkpoint
         newest = job.store.newest
-        if at is None and held.is_paused and not is_successor:
+        if cursor is None and held.is_paused and not is_successor:
             # The job died before it could choose a checkpoint for the pause.
-            at = newest.at if newest is not None and newest.includes_all_shards else None
-        at = at if at and self._is_servable(at) else None
-        state.is_paused = held.is_paused and (is_successor or at is not None)
+            cursor = newest.at if newest is not None and newest.includes_all_shards else None
+        if cursor is not None and not self._is_servable(cursor):
+            cursor = None
+
+        state.is_paused = held.is_paused and (is_successor or cursor is not None)
         if held.reasons and job.plan.guard and job.plan.serve.replicas:
             state.hold = Hold(held.reasons, held.since_us)
         if not state.is_enabled:
-            state.since_us, state.pinned, state.others = held.since_us, at, held.others
+            state.since_us = held.since_us
+            state.pinned = cursor
+            state.others = held.others
+
         if state.is_paused:
             job.notify("publishing is still paused; to continue, run ps-admin resume publishing")
         elif held.is_paused:
@@ -118,21 +128,24 @@ class HoldManager:
 
     def save(self, first: Callable[[], None] = lambda: None, wait_s: float = _WAIT_S) -> None:
         """Call `first` and save the state in the background, and wait up to `wait_s` for the first attempt."""
-        job, tried = self._job, threading.Event()
+        job = self._job
+        tried = threading.Event()
         if job.plan.store is None:
             return
 
         def run() -> None:
             first()
             with self._lock:
-                self._changes = number = self._changes + 1
+                self._changes += 1
+                change = self._changes
+
             delay_s = _FIRST_RETRY_S
             while True:
                 with self._save_lock:
                     is_saved = self._sync_stores()
                 tried.set()
                 # After a later change, its own thread retries.
-                if is_saved or job.lifecycle.stopped.wait(delay_s) or number != self._changes:
+                if is_saved or job.lifecycle.stopped.wait(delay_s) or change != self._changes:
                     return
                 delay_s = min(2 * delay_s, _LAST_RETRY_S)
 
@@ -191,40 +204,47 @@ class HoldManager:
         A crash between steps leaves only extra snapshots, which the next coordinator deletes.
         """
         state = self._job.publishing
-        number = self._changes
+        change = self._changes
         names = self._models.names
         if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
             with self._lock:
-                state.others = {name: at for name, at in state.others.items() if name in names}
-        followed = [model for name in names if (model := self._models.followed_model(name))]
-        followed = [model for model in followed if not model.shares_replica]
+                state.others = {
+                    name: cursor for name, cursor in state.others.items() if name in names
+                }
+        models = [self._models.followed_model(name) for name in names]
+        followed = [model for model in models if model and not model.shares_replica]
         self._stores |= {model.store for model in followed}
-        at = state.checkpoint
+
+        cursor = state.checkpoint
         hold = state.hold
-        if not state.is_paused and hold is not None and hold.checkpoint == at:
-            at = None  # the guard has its own snapshot
-        done = [  # 1
-            self._try_step(self._pin_own_checkpoint, at),
-            self._try_step(self._write_hold_record),
-        ]
-        if followed and not state.is_enabled:  # 2
-            done += [self._try_step(self._pin_other_model, model, number) for model in followed]
-            done.append(self._try_step(self._write_hold_record))
-        if not all(done) or number != self._changes:
+        if not state.is_paused and hold is not None and hold.checkpoint == cursor:
+            cursor = None  # the guard has its own snapshot
+
+        # A failed pin does not keep the record or the other pins from being tried.
+        is_saved = self._try_step(self._pin_own_checkpoint, cursor)
+        is_saved &= self._try_step(self._write_hold_record)
+        if followed and not state.is_enabled:
+            for model in followed:
+                is_saved &= self._try_step(self._pin_other_model, model, change)
+            is_saved &= self._try_step(self._write_hold_record)
+        if not is_saved or change != self._changes:
             return False
-        kept = {model.store: state.others.get(model.name) for model in followed}
-        done = [  # 3
-            self._try_step(self._delete_snapshots, url, kept.get(url))
-            for url in sorted(self._stores)
-        ]
-        if all(done):
-            self._stores = set(kept)
+
         # The store of a model that cannot be read yet may need a change too.
-        return (
-            self._try_step(self._delete_snapshots, None, at)
-            and all(done)
-            and not self._models.faults
-        )
+        return self._delete_unneeded_snapshots(followed, cursor) and not self._models.faults
+
+    def _delete_unneeded_snapshots(
+        self, followed: list[FollowedModel], own_checkpoint: Cursor | None
+    ) -> bool:
+        """Keep only the snapshots of the pinned checkpoints. Return whether that succeeded in all stores."""
+        pinned = {model.store: self._job.publishing.others.get(model.name) for model in followed}
+        are_others_clean = True
+        for url in sorted(self._stores):
+            are_others_clean &= self._try_step(self._delete_snapshots, url, pinned.get(url))
+        if are_others_clean:
+            self._stores = set(pinned)
+
+        return self._try_step(self._delete_snapshots, None, own_checkpoint) and are_others_clean
 
     def _write_hold_record(self) -> None:
         state = self._job.publishing
@@ -237,12 +257,12 @@ class HoldManager:
             held if held.is_paused or reasons else None, is_training_paused=self.is_training_paused
         )
 
-    def _pin_other_model(self, model: FollowedModel, number: int) -> None:
+    def _pin_other_model(self, model: FollowedModel, change: int) -> None:
         """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
         state = self._job.publishing
         catalog = CheckpointCatalog(open_location(model.store))
         hold = state.hold
-        before = state.others.get(model.name)
+        pinned = state.others.get(model.name)
         inventory = catalog.take_inventory()
         usable = [
             checkpoint
@@ -252,16 +272,16 @@ class HoldManager:
         ]
         if not usable:
             raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
-        if before is None:
-            usable = [
-                checkpoint for checkpoint in usable if checkpoint.created_us <= state.since_us
-            ] or usable
+
+        # The checkpoints are ordered from oldest to newest.
+        if pinned is None:
+            older = [checkpoint for checkpoint in usable if checkpoint.created_us <= state.since_us]
+            usable = older or usable
         else:
-            usable = [
-                checkpoint
-                for checkpoint in usable
-                if age_sort_key(checkpoint.at) <= age_sort_key(before)
-            ] or usable[:1]
+            limit = age_sort_key(pinned)
+            older = [checkpoint for checkpoint in usable if age_sort_key(checkpoint.at) <= limit]
+            usable = older or usable[:1]
+
         if hold is not None and hold.checkpoint is not None:
             good = self._store.manifest_at(hold.checkpoint.epoch)
             older = [
@@ -273,36 +293,39 @@ class HoldManager:
                     "revert to its oldest, which may have trained on bad data"
                 )
             usable = older or usable[:1]
+
         with self._lock:
-            if number != self._changes:
+            if change != self._changes:
                 return
             state.others = {**state.others, model.name: usable[-1].at}
         self._job.fleet.request_heartbeat()
         self._create_hold_snapshot(catalog, usable[-1].at)
 
-    def _pin_own_checkpoint(self, at: Cursor | None) -> None:
-        if at is not None:
+    def _pin_own_checkpoint(self, cursor: Cursor | None) -> None:
+        if cursor is not None:
             with self._store.open_catalog() as catalog:
-                self._create_hold_snapshot(catalog, at)
+                self._create_hold_snapshot(catalog, cursor)
 
-    def _create_hold_snapshot(self, catalog: CheckpointCatalog, at: Cursor) -> None:
+    def _create_hold_snapshot(self, catalog: CheckpointCatalog, cursor: Cursor) -> None:
         job = self._job
         create_snapshot(
-            catalog, serving_snapshot_name(job.plan.name, at), at, now_us=job.clock.now_us()
+            catalog, serving_snapshot_name(job.plan.name, cursor), cursor, now_us=job.clock.now_us()
         )
 
     def _delete_snapshots(self, url: str | None, kept: Cursor | None) -> None:
         """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
         location = self._store.location if url is None else open_location(url)
         for snapshot in list(CheckpointCatalog(location).snapshots()):
-            at = snapshot.manifest.at
-            if at != kept and snapshot.name == serving_snapshot_name(self._job.plan.name, at):
+            cursor = snapshot.manifest.at
+            if cursor != kept and snapshot.name == serving_snapshot_name(
+                self._job.plan.name, cursor
+            ):
                 self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 
-    def _is_servable(self, at: Cursor) -> bool:
+    def _is_servable(self, cursor: Cursor) -> bool:
         try:
-            return self._store.manifest_at(at.epoch).model == self._job.layout.specs[0].model
+            return self._store.manifest_at(cursor.epoch).model == self._job.layout.specs[0].model
         except StoreUnavailableError:
             raise
         except PsError:

@@ -30,7 +30,8 @@ REPLACED_WITHIN_S = 30.0
 _LATE_S = 2.0
 # The assumed renewal interval until two renewals were seen: a quarter of the lease (as in the first release)
 # plus the pause between two checks.
-_RENEWALS_PER_LEASE, _PAUSE_S = 4, 5.0
+_RENEWALS_PER_LEASE = 4
+_PAUSE_S = 5.0
 # A quicker renewal was not periodic: the holder was updating the record.
 _LEAST_S = 4.0
 
@@ -56,6 +57,7 @@ class TrainerLeaseMonitor:
         url = redact_url(self._location.url)
         if record is None:
             return Trainer(self._job, url, "unknown")
+
         if record != self._newest:
             self._observe_lease(record)
         silent_s = self._clock.monotonic_s() - self._last_renewal_s
@@ -81,7 +83,8 @@ class TrainerLeaseMonitor:
             self._every_s = None
         else:
             every_s = (record.renewed_us - before.renewed_us) / 1e6  # both on the holder's clock
-            self._every_s = every_s if every_s >= _LEAST_S else self._every_s
+            if every_s >= _LEAST_S:
+                self._every_s = every_s
 
     def _trainer_state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
         lease_s = record.lease_us / 1e6
@@ -93,6 +96,7 @@ class TrainerLeaseMonitor:
             return "replacing" if is_replaced else "vanished"
         if silent_s > lease_s and is_running is None:
             return "vanished"
+
         usual_s = lease_s / _RENEWALS_PER_LEASE + _PAUSE_S
         every_s = min(self._every_s or usual_s, usual_s)
         return "silent" if silent_s > 2 * every_s + _LATE_S else "alive"
@@ -122,8 +126,8 @@ class TrainerMonitors:
     def trainer_of(self, name: str) -> Trainer | None:
         """Return the state of the job that trains a model, or None if it has not been checked yet."""
         with self._lock:
-            found = [watch for (known, _), watch in self._watches.items() if known == name]
-        return found[0].current_status() if found else None
+            watches = [watch for (known, _), watch in self._watches.items() if known == name]
+        return watches[0].current_status() if watches else None
 
 
 class _MonitorThread:
@@ -146,13 +150,14 @@ class _MonitorThread:
         return replace(status, state="unknown")
 
     def run(self, wait: Callable[[float], bool]) -> None:
-        signs: TrainerLeaseMonitor | None = None
+        monitor: TrainerLeaseMonitor | None = None
         while self.is_wanted:
             try:
-                if signs is None:
+                if monitor is None:
                     location = open_location(self._model.store)
-                    signs = TrainerLeaseMonitor(self._model.name, location, self._clock)
-                self._last_status, self._last_status_s = signs.poll(), self._clock.monotonic_s()
+                    monitor = TrainerLeaseMonitor(self._model.name, location, self._clock)
+                self._last_status = monitor.poll()
+                self._last_status_s = self._clock.monotonic_s()
             except PsError:
                 pass  # current_status() reports a lasting failure, and the replicas report its reason
             if wait(_POLL_S):

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 # How long a change waits for earlier changes, and then for the replicas. Together, they fit into a relayed call.
 _LOCK_S = _REPLICAS_S = 2.0
 # A long list is expensive to save, so updates that begin and end no withdrawal are saved in batches.
-_LONG_LIST, _BATCH_S = 5_000, 0.5
+_LONG_LIST = 5_000
+_BATCH_S = 0.5
 
 
 class WithdrawalList:
@@ -48,26 +49,9 @@ class WithdrawalList:
             raise JobBusyError("the job is stopping, or its store is slow; try again")
         try:
             if changes and not wait and all(map(self._can_wait, changes)):
-                had_batch = bool(self._batch)
-                self._batch += (
-                    (new.keys, new.times_us) for new in changes if not new.only_reverses
-                )
-                if self._batch and not had_batch:
-                    threading.Thread(
-                        target=self._save_batch, args=[self._batch], daemon=True
-                    ).start()
+                self._add_to_batch(changes)
                 return
-            if self._batch:
-                keys, times_us = np.hstack(self._batch)
-                changes = [WithdrawalChange(keys, False, times_us), *changes]
-            changed = self.current.apply(changes)
-            if changed is not self.current or self._failed_writes:
-                self._failed_writes += 1
-                changed = replace(changed, version=self.current.version + self._failed_writes)
-                self.current = changed = job.store.save_withdrawals(changed)
-                self._failed_writes = 0
-                job.fleet.request_heartbeat()
-            self._batch = []
+            changed = self._save(changes)
         finally:
             self._lock.release()
 
@@ -78,7 +62,33 @@ class WithdrawalList:
         if wait:
             job.members.wait_for(is_served, _REPLICAS_S)
 
+    def _add_to_batch(self, changes: Sequence[WithdrawalChange]) -> None:
+        had_batch = bool(self._batch)
+        self._batch += [
+            (change.keys, change.times_us) for change in changes if not change.only_reverses
+        ]
+        if self._batch and not had_batch:
+            threading.Thread(target=self._save_batch, args=[self._batch], daemon=True).start()
+
+    def _save(self, changes: Sequence[WithdrawalChange]) -> Withdrawals:
+        """Apply the waiting batch and these changes, and return the saved list. The caller holds the lock."""
+        if self._batch:
+            keys, times_us = np.hstack(self._batch)
+            changes = [WithdrawalChange(keys, False, times_us), *changes]
+        changed = self.current.apply(changes)
+
+        if changed is not self.current or self._failed_writes:
+            # The write counts as failed until it returns, so that no two attempts have the same version.
+            self._failed_writes += 1
+            changed = replace(changed, version=self.current.version + self._failed_writes)
+            self.current = changed = self._job.store.save_withdrawals(changed)
+            self._failed_writes = 0
+            self._job.fleet.request_heartbeat()
+        self._batch = []
+        return changed
+
     def _can_wait(self, change: WithdrawalChange) -> bool:
+        """Return whether a change may join a batch, because it only updates the times of listed items."""
         if self._failed_writes or len(self.current.keys) < _LONG_LIST:
             return False
         is_update = change.only_reverses or isinstance(change.times_us, np.ndarray)

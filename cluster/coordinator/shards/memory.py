@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
 from trilith.cluster.coordinator.reports import Problem
@@ -15,7 +16,23 @@ if TYPE_CHECKING:
     from trilith.ps.status import ShardStatus
 
 # Growth is measured over one to two windows.
-_WINDOW_S, _REPEAT_S, _DAY_S = 300.0, 3_600.0, 86_400.0
+_WINDOW_S = 300.0
+_REPEAT_S = 3_600.0
+_DAY_S = 86_400.0
+# Above the first share of its limit, a shard gets a warning. Above the second, it gets one if it is full within a day.
+_NEARLY_FULL = 0.8
+_HALF_FULL = 0.5
+
+
+class _Level(Enum):
+    FULL_SOON = auto()
+    NEARLY_FULL = auto()
+    FULL = auto()
+
+
+class _Sample(NamedTuple):
+    time_s: float
+    fill: float
 
 
 class MemoryForecast:
@@ -23,31 +40,42 @@ class MemoryForecast:
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
-        self._samples: dict[int, list[tuple[float, float]]] = {}
-        self._due_s: dict[tuple[int, int], float] = {}
+        self._samples: dict[int, list[_Sample]] = {}
+        self._due_s: dict[tuple[int, _Level | None], float] = {}
 
     def observe(self, status: ShardStatus, now_s: float) -> ShardStatus:
         """Record a shard leader's status, and return it with the time left."""
-        fill = status.memory_fill
+        latest = _Sample(now_s, status.memory_fill)
         samples = self._samples.get(status.shard)
-        if not samples or fill < samples[-1][1]:  # after a rollback or resharding
-            samples = [(now_s, fill)]
-        elif now_s - samples[-1][0] >= _WINDOW_S:
-            samples = [samples[-1], (now_s, fill)]
-        self._samples[status.shard], (then_s, before) = samples, samples[0]
-        left_s = (1 - fill) * (now_s - then_s) / (fill - before) if fill > before else None
-        status = replace(status, memory_full_in_s=0.0 if fill >= 1 else left_s)
+        if not samples or latest.fill < samples[-1].fill:  # after a rollback or resharding
+            samples = [latest]
+        elif now_s - samples[-1].time_s >= _WINDOW_S:
+            samples = [samples[-1], latest]
+        self._samples[status.shard] = samples
+        status = replace(status, memory_full_in_s=_time_until_full_s(samples[0], latest))
+
         key = status.shard, _warning_level(status)
-        if (found := memory_problem(status)) and now_s >= self._due_s.get(key, now_s):
+        problem = memory_problem(status)
+        if problem is not None and now_s >= self._due_s.get(key, now_s):
             self._due_s[key] = now_s + _REPEAT_S
-            self._notify(f"warning: {found.text}; {found.advice}")
+            self._notify(f"warning: {problem.text}; {problem.advice}")
         return status
+
+
+def _time_until_full_s(oldest: _Sample, latest: _Sample) -> float | None:
+    """Extrapolate the growth between two samples linearly. Return None if there was none."""
+    if latest.fill >= 1:
+        return 0.0
+    if latest.fill <= oldest.fill:
+        return None
+    return (1 - latest.fill) * (latest.time_s - oldest.time_s) / (latest.fill - oldest.fill)
 
 
 def memory_problem(status: ShardStatus) -> Problem | None:
     """Return a warning if a shard is at or near its memory limit."""
-    if not _warning_level(status):
+    if _warning_level(status) is None:
         return None
+
     limit = formatting.format_bytes(status.memory_limit_bytes or 0)
     text = (
         f"Shard {status.shard} uses {min(status.memory_fill, 1):.0%} of its memory limit of {limit}"
@@ -60,7 +88,10 @@ def memory_problem(status: ShardStatus) -> Problem | None:
     return Problem("warning", text, advice, "memory")
 
 
-def _warning_level(status: ShardStatus) -> int:
-    fill = status.memory_fill
-    is_soon = (status.memory_full_in_s or math.inf) < _DAY_S
-    return 3 if fill >= 1 else 2 if fill >= 0.8 else int(fill >= 0.5 and is_soon)
+def _warning_level(status: ShardStatus) -> _Level | None:
+    if status.memory_fill >= 1:
+        return _Level.FULL
+    if status.memory_fill >= _NEARLY_FULL:
+        return _Level.NEARLY_FULL
+    is_full_soon = (status.memory_full_in_s or math.inf) < _DAY_S
+    return _Level.FULL_SOON if is_full_soon and status.memory_fill >= _HALF_FULL else None

@@ -21,7 +21,7 @@ _LOCK_S = 10.0
 
 
 class DeletionList:
-    """Thread-safe. Changes raise JobBusyError or StoreError."""
+    """The deleted IDs of a job. Thread-safe. Changes raise JobBusyError or StoreError."""
 
     def __init__(self, store: JobStore, features: FeatureSpec) -> None:
         self._store = store
@@ -36,7 +36,8 @@ class DeletionList:
         if not self._lock.acquire(timeout=_LOCK_S):
             raise JobBusyError("the store is too slow to save the list of deleted IDs; try again")
         try:
-            if (changed := update(self.current)).ids:
+            changed = update(self.current)
+            if changed.ids:
                 changed = replace(changed, version=changed.version + self._failed_writes)
                 self._failed_writes += 1
                 self.current = self._store.save_deletions(changed)

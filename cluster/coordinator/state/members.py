@@ -30,6 +30,9 @@ class _MergedStateCache:
     state: WorkerState | None
     at_s: float
 
+    def is_merged_from(self, states: list[WorkerState]) -> bool:
+        return len(states) == len(self.states) and not any(map(is_not, states, self.states))
+
 
 @dataclass(slots=True)
 class _MergeInputs:
@@ -100,10 +103,14 @@ class Members:
             counting.polled_s = polled_s
             applied = counting.prior_examples + examples
             reported = sum(state.examples for state in counting.states())
+
+            # During training, the counts differ by the batches in flight. They are wrong only if one of them
+            # has not reached what the other had _REPORT_S ago.
             must_match = is_paused or counting.corrected is not None
             if polled_s >= counting.due_s:
                 must_match |= min(reported, applied) < counting.expected
-                counting.expected, counting.due_s = max(reported, applied), polled_s + _REPORT_S
+                counting.expected = max(reported, applied)
+                counting.due_s = polled_s + _REPORT_S
             counting.corrected = applied if must_match and reported != applied else None
 
     def resize(self, workers: int, replicas: int) -> None:
@@ -170,16 +177,16 @@ class Members:
                 counting = self._counting
                 now_s = self._stopwatch.elapsed_s()
                 states = counting.states()
-                known = counting.merged
-            is_known = (
-                known is not None
-                and len(states) == len(known.states)
-                and not any(map(is_not, states, known.states))
-            )
-            state = known.state if known is not None and is_known else merge_states(states)
-            if (examples := counting.corrected) is None:
-                examples = sum(own.examples for own in states)
-            if state is not None and not (is_known and state.examples == examples):
+                cached = counting.merged
+
+            if cached is not None and not cached.is_merged_from(states):
+                cached = None
+            state = merge_states(states) if cached is None else cached.state
+
+            examples = counting.corrected
+            if examples is None:
+                examples = sum(part.examples for part in states)
+            if state is not None and (cached is None or state.examples != examples):
                 state = replace(state, examples=examples, prior_examples=counting.prior_examples)
             counting.merged = _MergedStateCache(states, state, now_s)
         return state
@@ -187,14 +194,14 @@ class Members:
     def cached_merged_state(self) -> WorkerState | None:
         """Return the merged worker state, possibly cached. Use it for status reports, not checkpoints."""
         with self._changed:
-            known = self._counting.merged
+            cached = self._counting.merged
             reports = self._counting.last.values()
             if (
-                known is not None
-                and self._stopwatch.elapsed_s() - known.at_s < max_metrics_age_s(len(reports))
+                cached is not None
+                and self._stopwatch.elapsed_s() - cached.at_s < max_metrics_age_s(len(reports))
                 and any(report.phase == "learning" for report in reports)
             ):
-                return known.state
+                return cached.state
         return self.merged_state()
 
     def states(self) -> list[WorkerState]:
@@ -221,7 +228,9 @@ class Members:
 
         def has_reached_positions() -> bool:
             counted = self._counting.counted
-            return all(counted.get(p, 0) >= at for p, at in positions.items())
+            return all(
+                counted.get(partition, 0) >= offset for partition, offset in positions.items()
+            )
 
         with self._changed:
             return self._changed.wait_for(has_reached_positions, timeout_s)
@@ -242,27 +251,41 @@ class Members:
         counting = self._counting
         if report.generation is None or report.generation < counting.since:
             return
+
         before = counting.last.get(report.worker)
-        is_new = before is None or _assignment_key(before) != _assignment_key(report)
+        is_new_assignment = before is None or _assignment_key(before) != _assignment_key(report)
         # Ignore a late heartbeat of an ended assignment, whose state is already carried.
-        if is_new and before is not None and (before.generation or 0) > report.generation:
+        if (
+            is_new_assignment
+            and before is not None
+            and (before.generation or 0) > report.generation
+        ):
             return
-        if not is_new and before is not None and _is_overtaken(report, before):
+        if not is_new_assignment and before is not None and _is_overtaken(report, before):
             return
-        if is_new and report.continues:
+
+        if is_new_assignment and report.continues:
             # This worker's state includes everything that was counted before.
-            counting.carried, counting.since = None, report.generation
+            counting.carried = None
+            counting.since = report.generation
             counting.last.clear()
-        elif is_new and before is not None:
-            states = [s for s in (counting.carried, before.state) if s is not None]
+        elif is_new_assignment and before is not None:
+            states = [state for state in (counting.carried, before.state) if state is not None]
             counting.carried = merge_states(states)
-        self.changes += before is None or (before.examples, before.counted) != (
-            report.examples,
-            report.counted,
-        )
+
+        if before is None or _shows_training(report, before):
+            self.changes += 1
         counting.last[report.worker] = report
         counted = counting.counted
-        counted |= {name: at for name, at in report.counted.items() if at > counted.get(name, -1)}
+        counted |= {
+            name: offset
+            for name, offset in report.counted.items()
+            if offset > counted.get(name, -1)
+        }
+
+
+def _shows_training(report: WorkerHeartbeat, before: WorkerHeartbeat) -> bool:
+    return report.examples != before.examples or report.counted != before.counted
 
 
 def _is_overtaken(report: WorkerHeartbeat, known: WorkerHeartbeat) -> bool:
