@@ -116,22 +116,22 @@ class ReportCodec:
         rules = {name: _field_converters(described[name]) for name in self._names}
         self._optional = [name for name in self._names if described[name].has_presence]
         self._field_encoders = [(name, encode) for name, (encode, _) in rules.items() if encode]
-        self._field_decoders = [(name, read) for name, (_, read) in rules.items() if read]
+        self._field_decoders = [(name, decode) for name, (_, decode) in rules.items() if decode]
 
     def to_dict(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
         fields = dict(zip(self._names, self._values(report), strict=True))
-        for name, notify in self._field_encoders:
+        for name, encode in self._field_encoders:
             if fields[name] is not None:
-                fields[name] = notify(fields[name])
+                fields[name] = encode(fields[name])
         return fields
 
     def decode(self, message: Message) -> Any:
         values = dict(zip(self._names, self._values(message), strict=True))
         values |= {name: None for name in self._optional if not message.HasField(name)}
-        for name, read in self._field_decoders:
+        for name, decode in self._field_decoders:
             if values[name] is not None:
-                values[name] = read(values[name])
+                values[name] = decode(values[name])
         return self.report(**values)
 
 
@@ -141,13 +141,15 @@ def _field_converters(field: Any) -> tuple[_Change | None, _Change | None]:
     if kind is None:
         return None, tuple if is_repeated(field) else None
     if field.message_type and kind.GetOptions().map_entry:
-        notify, read = _field_converters(kind.fields_by_name["value"])
-        return notify and partial(_map_values, notify), partial(_map_values, read)
-    pair = PAIRS.get(kind.name)
-    notify, read = (pair.to_dict, pair.decode) if pair else _RULES[kind.name]
+        encode, decode = _field_converters(kind.fields_by_name["value"])
+        encode_map = None if encode is None else partial(_map_values, encode)
+        return encode_map, partial(_map_values, decode)
+
+    codec = PAIRS.get(kind.name)
+    encode, decode = (codec.to_dict, codec.decode) if codec else _RULES[kind.name]
     if is_repeated(field):
-        return partial(map, notify), lambda values: tuple(map(read, values))
-    return notify, read
+        return partial(map, encode), lambda values: tuple(map(decode, values))
+    return encode, decode
 
 
 def _map_values(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:

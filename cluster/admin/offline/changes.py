@@ -89,7 +89,7 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
     else:
         with ExitStack() as lease:
             above = catalog.newest_cursor().generation
-            first = tuple[Cursor, ...]()
+            deleted_early = tuple[Cursor, ...]()
             try:
                 lease.enter_context(hold_lease(location, "prune", above=above))
             except StoreUnavailableError:
@@ -97,14 +97,15 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
                     raise  # a running job may need any checkpoint
                 # A full disk has no room for the lease. Deleting a manifest damages no other checkpoint.
                 planned = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
-                first = planned.checkpoints[:_MANIFESTS_PER_LEASE]
-                location.delete([manifest_name(at) for at in first])
+                deleted_early = planned.checkpoints[:_MANIFESTS_PER_LEASE]
+                location.delete([manifest_name(cursor) for cursor in deleted_early])
                 lease.enter_context(hold_lease(location, "prune", above=above))
             plan = prune_store(catalog, limits, now_us=clock.now_us())
-            plan = replace(plan, checkpoints=(*first, *plan.checkpoints))
+            plan = replace(plan, checkpoints=(*deleted_early, *plan.checkpoints))
+
     return PruneReport(
         dry_run=dry_run,
-        checkpoints=tuple(at.epoch for at in plan.checkpoints),
+        checkpoints=tuple(cursor.epoch for cursor in plan.checkpoints),
         files=len(plan.files) + len(plan.leftovers),
         bytes=plan.bytes + plan.leftover_bytes,
         doubtful=plan.doubtful,
@@ -133,11 +134,12 @@ def reshard(
     began_s = clock.monotonic_s()
     newest = CheckpointCatalog(location).newest_cursor()
     if dry_run:
-        at = Cursor(newest.epoch + 1, newest.generation + 1)
-        return _reshard_report(newest_intact(), shards, at, 0.0, dry_run=True)
+        cursor = Cursor(newest.epoch + 1, newest.generation + 1)
+        return _reshard_report(newest_intact(), shards, cursor, 0.0, dry_run=True)
+
     with hold_lease(location, "reshard", above=newest.generation) as lease:  # 1
         manifest = newest_intact()
-        at = Cursor(CheckpointCatalog(location).newest_cursor().epoch + 1, lease.fencing_token)
+        cursor = Cursor(CheckpointCatalog(location).newest_cursor().epoch + 1, lease.fencing_token)
 
         def on_bytes(done: int, total: int) -> None:
             lease.renew()
@@ -147,16 +149,17 @@ def reshard(
             location,
             manifest,
             shards,
-            at,
+            cursor,
             memory_bytes=_RESHARD_MEMORY_BYTES,
             on_progress=on_bytes,
         )
+
         lease.check()  # 3
-        made = replace(
-            manifest, at=at, shards=chains, created_us=clock.now_us(), bytes_written=written
+        resharded = replace(
+            manifest, at=cursor, shards=chains, created_us=clock.now_us(), bytes_written=written
         )
-        location.write(manifest_name(at), [encode_manifest(made)])  # 4
-    return _reshard_report(manifest, shards, at, clock.monotonic_s() - began_s, dry_run=False)
+        location.write(manifest_name(cursor), [encode_manifest(resharded)])  # 4
+    return _reshard_report(manifest, shards, cursor, clock.monotonic_s() - began_s, dry_run=False)
 
 
 def export(
@@ -183,9 +186,12 @@ def export(
     sizes = source.sizes(names)
     total = sum(sizes.values())
     done = 0
+
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
-        if len((withdrawals := read_withdrawals(source)).keys):
+        withdrawals = read_withdrawals(source)
+        if len(withdrawals.keys):
             write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)
+
         for name in names:  # 2
             with destination.writer(name) as out:
                 for offset in range(0, sizes[name], _PIECE_BYTES):
@@ -194,10 +200,13 @@ def export(
                     done += len(piece)
                     lease.renew()
                     on_progress(done, total)
-        if (deletions := read_deletions(source).as_of(manifest.at.epoch)).ids:
+
+        deletions = read_deletions(source).as_of(manifest.at.epoch)
+        if deletions.ids:
             write_deletions(destination, replace(deletions, version=0), lease.fencing_token)
         examples = read_intact_examples(source).named_as(manifest.description)
         write_recent_examples(destination, examples)
+
         lease.check()
         encoded = encode_manifest(manifest)
         destination.write(manifest_name(manifest.at), [encoded])  # 3
@@ -219,14 +228,14 @@ def _check_destination(source: Location, destination: Location) -> None:
 
 
 def _reshard_report(
-    manifest: Manifest, shards: int, at: Cursor, seconds: float, *, dry_run: bool
+    manifest: Manifest, shards: int, cursor: Cursor, seconds: float, *, dry_run: bool
 ) -> ReshardReport:
     return ReshardReport(
         dry_run=dry_run,
         shards_before=len(manifest.shards),
         shards_after=shards,
-        epoch=at.epoch,
-        generation=at.generation,
+        epoch=cursor.epoch,
+        generation=cursor.generation,
         rows=sum(manifest.rows.values()),
         seconds=seconds,
     )

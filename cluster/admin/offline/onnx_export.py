@@ -51,15 +51,19 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, _log_warning)
         _require_stored_labels(checkpoint)
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
-        plan, model = checkpoint.spec, Pipeline.from_model(checkpoint.spec.make_model())
-        given = GraphInputs.from_layout(plan.examples.features.layout, model.width_of, dense)
-        found = model.loss.to_onnx(model.to_onnx(given))
-        if (value := plan.examples.features.value) is not None:
-            found = concat_tensors([found, _value_to_onnx(value, found)])
-        graph = found.graph.serialize("predictions", found, len(_output_names(plan)))
+
+        plan = checkpoint.spec
+        model = Pipeline.from_model(checkpoint.spec.make_model())
+        inputs = GraphInputs.from_layout(plan.examples.features.layout, model.width_of, dense)
+        outputs = model.loss.to_onnx(model.to_onnx(inputs))
+        value = plan.examples.features.value
+        if value is not None:
+            outputs = concat_tensors([outputs, _value_to_onnx(value, outputs)])
+        graph = outputs.graph.serialize("predictions", outputs, len(_output_names(plan)))
         check_exported_module(plan, model, location, manifest)
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
+
     return {
         "model.onnx": graph,
         "inputs.json": json.dumps(
@@ -123,6 +127,18 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
         raise SpecError(
             f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"
         )
+
+    numbers: dict[str, dict[str, Any]] = {}
+    for dense in spec.dense:
+        numbers[dense.name] = {"kind": dense.kind, **dense.identity_settings()}
+        if isinstance(dense, Numeric):
+            numbers[dense.name]["number_format"] = dense.number_format
+            numbers[dense.name]["ignore_invalid"] = dense.ignore_invalid
+
+    pairs = None
+    if spec.pair_counts is not None:
+        pairs = _describe_crossed_keys(spec.pair_counts, files[spec.pair_counts.table])
+
     return {
         "predictions": _output_names(plan),
         "width": width,
@@ -130,17 +146,8 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
             feature.name: {"kind": feature.kind, **feature.identity_settings(), **asdict(field)}
             for feature, field in zip(spec.fid_features, spec.layout.fields, strict=True)
         },
-        "numbers": {
-            feature.name: {"kind": feature.kind, **feature.identity_settings()}
-            | (
-                {"number_format": feature.number_format, "ignore_invalid": feature.ignore_invalid}
-                if isinstance(feature, Numeric)
-                else {}
-            )
-            for feature in spec.dense
-        },
-        "pairs": spec.pair_counts
-        and _describe_crossed_keys(spec.pair_counts, files[spec.pair_counts.table]),
+        "numbers": numbers,
+        "pairs": pairs,
         "held": spec.held,
         "computed": [feature.name for feature in spec.computed],
         "rounds_fractions": spec.missing.rounds_fractions,

@@ -105,6 +105,7 @@ def export_parquet(
         raise SpecError(
             f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
         )
+
     reader = CheckpointReader(source, manifest)
     files = table_file_names(manifest)
     read = [*files, *inspectable_state_tables(manifest)]
@@ -114,27 +115,28 @@ def export_parquet(
         from trilith.model.deleted_ids import label_count_keys
 
         deleted = np.append(deleted, label_count_keys(deleted))
+
     with ExitStack() as stack:
-        writers = {
-            table: stack.enter_context(
-                pq.ParquetWriter(
-                    _as_binary_file(stack.enter_context(destination.writer(file))),
-                    _schema(manifest.description.tables[table].width),
-                )
-            )
-            for table, file in files.items()
-        }
-        counted_file = _StatisticsFile(manifest, destination, stack)
+        writers = {}
+        for table, file in files.items():
+            sink = _as_binary_file(stack.enter_context(destination.writer(file)))
+            schema = _schema(manifest.description.tables[table].width)
+            writers[table] = stack.enter_context(pq.ParquetWriter(sink, schema))
+        statistics_file = _StatisticsFile(manifest, destination, stack)
+
         windows = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.read_rows(*window, read)
             for table, stored in tables.items():
-                if (is_deleted := np.isin(stored.fids, deleted)).any():
+                is_deleted = np.isin(stored.fids, deleted)
+                if is_deleted.any():
                     tables[table] = select_rows(stored, np.flatnonzero(~is_deleted), np.arange(0))
+
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
-                if (rows := tables.pop(table, None)) is not None:
-                    counted_file.write(
+                rows = tables.pop(table, None)
+                if rows is not None:
+                    statistics_file.write(
                         rule, rows, _unexpired_mask(reader, manifest, table, rows), names
                     )
             for table, rows in tables.items():
@@ -143,6 +145,7 @@ def export_parquet(
                 if alive.any():
                     writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
             on_progress(done, len(windows))
+
     _write_dense(reader, destination)
     for name, content in (beside or {}).items():
         destination.write(name, [content])
@@ -179,27 +182,29 @@ class _StatisticsFile:
         described = self._manifest.description
         now_s = self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
-        found = decode_counters(rule, rows.weights[alive], described.features, now_s)
+        counters = decode_counters(rule, rows.weights[alive], described.features, now_s)
         slots = fids >> np.uint64(_SLOT_BITS)
         owners = (feature for feature in described.features or () if not feature.borrows_rows)
         titles = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS
-        last = dict(zip(found.outcomes, found.last_s.T, strict=True))
+        last = dict(zip(counters.outcomes, counters.last_s.T, strict=True))
+
         columns: dict[str, Any] = {
             "fid": pa.array(fids),
             "slot": pa.array(slots.astype(np.uint16)),
             "feature": pa.array([titles.get(slot) for slot in slots.tolist()], pa.string()),
             "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
             "name": pa.array(read_checkpoint_names(fids, names), pa.string()),
-            "first_seen": _timestamp_array(found.first_s),
+            "first_seen": _timestamp_array(counters.first_s),
             **{f"last_{name}": _timestamp_array(seconds) for name, seconds in last.items()},
         }
-        for window, window_s in enumerate(found.windows_s):
-            for outcome, name in enumerate(found.outcomes):
+        for window, window_s in enumerate(counters.windows_s):
+            for outcome, name in enumerate(counters.outcomes):
                 column = f"{name}_{format_duration(window_s)}"
-                columns[column] = pa.array(found.counts[:, window, outcome])
-            for number, name in enumerate(found.numbers):
+                columns[column] = pa.array(counters.counts[:, window, outcome])
+            for number, name in enumerate(counters.numbers):
                 column = f"mean_{name}_{format_duration(window_s)}"
-                columns[column] = pa.array(found.means[:, window, number])
+                columns[column] = pa.array(counters.means[:, window, number])
+
         batch = pa.RecordBatch.from_pydict(columns)
         if self._writer is None:
             sink = _as_binary_file(self._stack.enter_context(self._destination.writer(_COUNTED)))
@@ -241,9 +246,9 @@ def _unexpired_mask(
     alive = np.ones(rows.fids.size, np.bool_)
     slots = rows.fids >> np.uint64(_SLOT_BITS)
     for slot in manifest.description.tables[table].slots:
-        own = slots == slot
-        if own.any():
-            alive[own] = unexpired_mask(reader, manifest, table, slot, rows)[own]
+        is_in_slot = slots == slot
+        if is_in_slot.any():
+            alive[is_in_slot] = unexpired_mask(reader, manifest, table, slot, rows)[is_in_slot]
     return alive
 
 
@@ -260,6 +265,7 @@ def _rows_to_batch(
     named: Any = pa.array([titles.get(slot) for slot in known.tolist()], pa.string())
     weights: Any = pa.array(np.ascontiguousarray(rows.weights[alive]).reshape(-1))
     seconds: Any = pa.array(rows.last_seen_s[alive].astype(np.int64))
+
     arrays: list[Any] = [
         pa.array(fids),
         pa.array(slots.astype(np.uint16)),
@@ -273,12 +279,15 @@ def _rows_to_batch(
 
 
 def _write_dense(reader: CheckpointReader, destination: Location) -> None:
-    found = reader.dense()
+    variables = reader.dense()
     columns = {
-        "name": pa.array(sorted(found), pa.string()),
-        "shape": pa.array([found[n].weights.shape for n in sorted(found)], pa.list_(pa.int32())),
+        "name": pa.array(sorted(variables), pa.string()),
+        "shape": pa.array(
+            [variables[n].weights.shape for n in sorted(variables)], pa.list_(pa.int32())
+        ),
         "values": pa.array(
-            [found[name].weights.reshape(-1) for name in sorted(found)], pa.list_(pa.float32())
+            [variables[name].weights.reshape(-1) for name in sorted(variables)],
+            pa.list_(pa.float32()),
         ),
     }
     with destination.writer(_DENSE) as out:

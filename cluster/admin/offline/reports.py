@@ -68,22 +68,23 @@ class SnapshotDeletion:
     epoch: int | None
 
 
-def build_verify_report(found: verify.StoreVerification) -> VerifyReport:
-    newest = found.newest_intact
-    faults = {problem.name: problem.fault for problem in found.problems}
-    for state in found.checkpoints:
+def build_verify_report(verification: verify.StoreVerification) -> VerifyReport:
+    newest = verification.newest_intact
+    faults = {problem.name: problem.fault for problem in verification.problems}
+    for state in verification.checkpoints:
         # A file may be intact but differ from the file that this checkpoint references.
         faults.update((fault.name, fault.fault) for fault in state.faults)
+
     return VerifyReport(
-        url=found.url,
-        files=found.files,
-        bytes=found.bytes,
+        url=verification.url,
+        files=verification.files,
+        bytes=verification.bytes,
         checkpoints=tuple(
             VerifiedCheckpoint(state.at.epoch, state.at.generation, state.whole, len(state.faults))
-            for state in found.checkpoints
+            for state in verification.checkpoints
         ),
         newest_restorable_epoch=None if newest is None else newest.epoch,
         damaged=tuple(DamagedFile(name, faults[name]) for name in sorted(faults)),
-        unneeded=found.orphans,
-        foreign=found.strangers,
+        unneeded=verification.orphans,
+        foreign=verification.strangers,
     )

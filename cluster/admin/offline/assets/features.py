@@ -29,8 +29,14 @@ HERE = Path(__file__).parent
 INPUTS = json.loads((HERE / "inputs.json").read_text(encoding="utf-8"))
 DELETED = {*json.loads((HERE / "model.json").read_bytes())["deleted"]}
 STRANGER_SALT = 0xD6E8FEB86659  # turns a deleted ID into one that the model has never seen
-WORD, IDENTITY, GOLDEN = (1 << 64) - 1, (1 << 48) - 1, 0x9E3779B97F4A7C15
-LARGEST_INPUT, LARGEST_NUMBER = 1e12, 1e14
+
+# A feature ID (fid) is a 64-bit word: the feature's slot, followed by the 48-bit identity of a value.
+WORD = (1 << 64) - 1
+IDENTITY = (1 << 48) - 1
+GOLDEN = 0x9E3779B97F4A7C15  # 2**64 divided by the golden ratio
+LARGEST_INPUT = 1e12
+LARGEST_NUMBER = 1e14
+
 NUMBER = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 GROUPED_NUMBER = re.compile(r"[-+]?([1-9]\d{0,2}([,'\s]\d{2,3})*[,'\s]\d{3}|\d+)(\.\d+)?")
 # A list entry that has its own weight, such as sports:0.7.
@@ -55,6 +61,7 @@ def fids_of(name, example):
             reduce(lambda a, b: prefix | _hash(_hash(a) * GOLDEN ^ b) & IDENTITY, combination)
             for combination in members
         ]
+
     with _blaming(name):
         if kind == "history":
             values = _several(_needed(example, f"{name} as served"), None)[: feature["longest"]]
@@ -67,61 +74,89 @@ def fids_of(name, example):
             values = [value for value, _ in entries_of(feature, example)]
         else:
             values = [_single(_value(feature, example))]
+
         fids = [prefix | _identity(_text(value)) for value in values]
-        return [f ^ STRANGER_SALT if f in DELETED and kind != "history" else f for f in fids]
+        if kind == "history":
+            return fids
+        return [fid ^ STRANGER_SALT if fid in DELETED else fid for fid in fids]
 
 
 def entries_of(feature, example):
     """Return the (value, weight) pairs of a list, with a sequence's latest first. Raises ValueError."""
-    given = _value(feature, example)
-    if isinstance(given, dict) and feature["weighted"] and feature["weights"] == feature["column"]:
-        given = [f"{name}:{weight}" for name, weight in given.items() if weight is not None]
-    leading = values = _split(given, feature["separator"])
-    if leader := feature.get("leader"):
-        leading = _split(_member(example, leader["column"]), leader["separator"])
-        values = values if any(map(_text, values)) else [None] * len(leading)
-    weights = [1] * len(values)
-    if feature["weighted"]:
-        weights = _split(_member(example, feature["weights"]), feature["separator"])
-        weights = [None] * len(values) if weights in ([], [None], [""]) else weights
-        if feature["weights"] == feature["column"]:
-            weights = [WEIGHTED_ID.sub(r"\2", _text(value)) for value in values]
-            leading = values = [WEIGHTED_ID.sub(r"\1", _text(value)) for value in values]
+    leading, values, weights = _parallel_lists(feature, example)
     if not len(leading) == len(values) == len(weights):
         raise ValueError("its parallel lists or weights differ in length")
+
     entries = []
     padding = None if feature.get("padding") is None else _text(feature["padding"])
-    for first, value, weight in zip(map(_text, leading), values, weights, strict=True):
-        if first != padding and (first or len(values) > 1):
-            is_valid = abs(number := _number(weight, ())) <= LARGEST_INPUT
-            if _text(value) and not is_valid:
-                raise ValueError(f"the weight {weight!r} is not a number up to {LARGEST_INPUT:g}")
-            entries.append((value, number if is_valid else 0))
-    entries = entries[:: -1 if feature.get("oldest_first") else 1][: feature["longest"]]
-    return [entry for entry in entries if feature.get("keeps_gaps") or _text(entry[0])]
+    for leading_id, value, weight in zip(map(_text, leading), values, weights, strict=True):
+        is_list_missing = not leading_id and len(values) == 1
+        if leading_id == padding or is_list_missing:
+            continue
+        number = _number(weight, missing=())
+        is_valid = abs(number) <= LARGEST_INPUT
+        if _text(value) and not is_valid:
+            raise ValueError(f"the weight {weight!r} is not a number up to {LARGEST_INPUT:g}")
+        entries.append((value, number if is_valid else 0))
+
+    if feature.get("oldest_first"):
+        entries.reverse()
+    entries = entries[: feature["longest"]]
+    if feature.get("keeps_gaps"):
+        return entries
+    return [(value, weight) for value, weight in entries if _text(value)]
+
+
+def _parallel_lists(feature, example):
+    """Return a list feature's leading IDs, values and weights.
+
+    The leading IDs mark the padding. They are the values themselves, unless the feature follows another list.
+    """
+    raw = _value(feature, example)
+    has_inline_weights = feature["weighted"] and feature["weights"] == feature["column"]
+    if has_inline_weights and isinstance(raw, dict):
+        raw = [f"{name}:{weight}" for name, weight in raw.items() if weight is not None]
+
+    leading = values = _split(raw, feature["separator"])
+    if leader := feature.get("leader"):
+        leading = _split(_member(example, leader["column"]), leader["separator"])
+        if not any(map(_text, values)):
+            values = [None] * len(leading)
+    if not feature["weighted"]:
+        return leading, values, [1] * len(values)
+
+    weights = _split(_member(example, feature["weights"]), feature["separator"])
+    if has_inline_weights:
+        weights = [WEIGHTED_ID.sub(r"\2", _text(value)) for value in values]
+        leading = values = [WEIGHTED_ID.sub(r"\1", _text(value)) for value in values]
+    elif weights in ([], [None], [""]):
+        weights = [None] * len(values)
+    return leading, values, weights
 
 
 def numbers_of(example):
     """Return an example's numeric model inputs, with NaN for missing values. Raises ValueError."""
-    found = []
+    inputs = []
     for name, feature in INPUTS["numbers"].items():
         if feature["kind"] == "pair count":
-            found += _pair_counts(example, found) if len(found) == INPUTS["pairs"]["first"] else []
+            if len(inputs) == INPUTS["pairs"]["first"]:  # all pair counts are added at once
+                inputs += _pair_counts(example, inputs)
             continue
+
         served = example.get(f"{name} as served")
         with _blaming(name):
             if feature["kind"] == "statistic":
-                found.append(_statistic(feature, name, example))
+                inputs.append(_statistic(feature, name, example))
             elif feature["kind"] != "numeric":
-                found += _vector(feature, _value(feature, example))
+                inputs += _vector(feature, _value(feature, example))
             elif served is not None:
-                found.append(np.uint32(served).view(np.float32))
+                inputs.append(np.uint32(served).view(np.float32))
             elif _is_deleted_id(feature["column"], example):
                 has_default = feature.get("normalised") or feature["missing"] is not None
-                found.append(_scaled(feature, math.nan) if has_default else 0.0)
+                inputs.append(_scaled(feature, math.nan) if has_default else 0.0)
             else:
-                found.append(_scaled(feature, _amount(feature, _value(feature, example))))
-    return found
+                inputs.append(_scaled(feature, _amount(feature, _value(feature, example))))
+    return inputs
 
 
 def _is_deleted_id(column, example):
@@ -147,23 +182,25 @@ def _amount(feature, value):
 def row_of(table, fid):
     """Return the trained embedding of an ID, or its initial value if it has none."""
     fids, weights = _rows(table)
-    at = np.searchsorted(fids, np.uint64(fid))
-    if at < len(fids) and int(fids[at]) == fid:
-        return weights[at]
+    index = np.searchsorted(fids, np.uint64(fid))
+    if index < len(fids) and int(fids[index]) == fid:
+        return weights[index]
+
     rules = INPUTS["tables"][table]
     row = np.zeros(weights.shape[1], np.float32)
     if rules["kind"] == "zeros" or fid >> 48 in rules["slots_with_admission"]:
         return row
+
+    # The initial values are random numbers that depend only on the seed and the ID.
     stream = _mix(_mix(INPUTS["seed"] + GOLDEN) ^ fid)
     for column in range(rules["leading_zeros"], len(row)):
         if rules["kind"] == "uniform":
             row[column] = (2 * (_mix(stream + (column + 1) * GOLDEN) >> 40) + 1) / 2**24 - 1
         else:
+            # The sum of twelve centered, uniform 16-bit numbers is close to normal.
             draws = [_mix(stream + (3 * column + i) * GOLDEN) for i in (1, 2, 3)]
-            row[column] = (
-                sum((draw >> at & 0xFFFF) - 32_767.5 for draw in draws for at in (0, 16, 32, 48))
-                / 2**16
-            )
+            uniforms = [(draw >> shift) & 0xFFFF for draw in draws for shift in (0, 16, 32, 48)]
+            row[column] = sum(uniform - 32_767.5 for uniform in uniforms) / 2**16
     return row * np.float32(rules["scale"])
 
 
@@ -181,16 +218,20 @@ def _pair_counts(example, numbers):
     """Return three inputs for each label and counted key. `numbers` are the example's other inputs."""
     fids, counts = _pair_rows()
     rows = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1]))
-    found = []
     for row, (prefix, members) in zip(rows, INPUTS["pairs"]["keys"], strict=True):
-        first, other, *_ = *(_code(member, example, numbers) for member in members), 0, 0
-        fid = np.uint64(prefix | _mix(_mix(first) ^ other) & IDENTITY)
-        if (at := np.searchsorted(fids, fid)) < len(fids) and fids[at] == fid:
-            row[:] = counts[at]
-    for at in range(1, rows.shape[1], 2):
-        (weight, hits), *keys = rows[:, at : at + 2] * (
-            rows[0, 0] / rows[0, at] if rows[0, at] else 1
-        )
+        codes = [_code(member, example, numbers) for member in members]
+        first, second = [*codes, 0, 0][:2]  # a key has up to two members
+        fid = np.uint64(prefix | _mix(_mix(first) ^ second) & IDENTITY)
+        index = np.searchsorted(fids, fid)
+        if index < len(fids) and fids[index] == fid:
+            row[:] = counts[index]
+
+    # Row 0 counts all examples. After column 0, each label has a column of totals and one of positives.
+    inputs = []
+    for column in range(1, rows.shape[1], 2):
+        scale = rows[0, 0] / rows[0, column] if rows[0, column] else 1
+        (weight, hits), *keys = rows[:, column : column + 2] * scale
+
         rate = (min(hits, weight) + 0.5) / (weight + 1)
         for total, positives in keys:
             positives = max(positives, 0)
@@ -198,15 +239,19 @@ def _pair_counts(example, numbers):
             prior = INPUTS["pairs"]["prior"]
             above = positives / rate
             below = negatives / (1 - rate)
-            found.append(math.log1p(above) - math.log1p(below))
+            inputs.append(math.log1p(above) - math.log1p(below))
             if prior:  # a numeric label
-                found += [positives + negatives > 1e-3, math.log((prior + above) / (prior + below))]
+                inputs += [
+                    positives + negatives > 1e-3,
+                    math.log((prior + above) / (prior + below)),
+                ]
             else:
-                found += [positives > 1e-3, negatives > 1e-3]
-    return found
+                inputs += [positives > 1e-3, negatives > 1e-3]
+    return inputs
 
 
 def _code(member, example, numbers):
+    """Return the integer that stands for one member of a counted key: an ID, or a number's bucket."""
     if member["salt"] is None:
         return fids_of(member["name"], example)[0]
     x = np.float32(numbers[member["column"]] + 0.0)
@@ -227,10 +272,12 @@ def _rounded(weights, served_as, rows):
     if served_as == "float16":
         return np.clip(weights, -65_504, 65_504).astype(np.float16).astype(np.float32)
     if served_as == "int8":
+        # Each row has one scale, which is rounded up to a bfloat16.
         bits = (np.abs(weights).max(axis=1, keepdims=True) / np.float32(127)).view(np.uint32)
         scales = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
         return np.rint(weights / np.where(scales > 0, scales, 1)) * scales
     if served_as == "q2.13":
+        # Rounding is stochastic, with SplitMix64 noise from the ID, its last use and the column.
         seconds = rows["last_seen"].cast(pa.timestamp("s", "UTC")).cast(pa.int64()).fill_null(0)
         mixed = rows["fid"].to_numpy() ^ seconds.to_numpy().astype(np.uint64) * np.uint64(GOLDEN)
         mixed = mixed[:, None] + np.arange(1, weights.shape[1] + 1, dtype=np.uint64) * np.uint64(
@@ -261,11 +308,11 @@ def _member(value, column):
         return None
     if column in value:
         return value[column]
-    for at, character in enumerate(column):
-        if character == "." and column[:at] in value:
-            found = _member(value[column[:at]], column[at + 1 :])
-            if found is not None:
-                return found
+    for dot, character in enumerate(column):
+        if character == "." and column[:dot] in value:
+            member = _member(value[column[:dot]], column[dot + 1 :])
+            if member is not None:
+                return member
     return None
 
 
@@ -310,13 +357,13 @@ def _single(value):
     return value
 
 
-def _several(given, separator):
+def _several(raw, separator):
     """Return the non-missing values of a multi-valued feature."""
-    return [value for value in _split(given, separator) if _text(value)]
+    return [value for value in _split(raw, separator) if _text(value)]
 
 
-def _split(given, separator):
-    values = list(given) if isinstance(given, list | tuple) else [given]
+def _split(raw, separator):
+    values = list(raw) if isinstance(raw, list | tuple) else [raw]
     for value in values:
         if isinstance(value, str) and BRACKETED.match(value):
             raise ValueError(f"{value!r:.80} looks like a list in a string; give a JSON array")
@@ -342,7 +389,8 @@ def _vector(feature, value):
     is_usable = vector.shape == (size,) and vector.dtype.kind in "iuf"
     if not (is_usable and (np.abs(vector) <= LARGEST_INPUT).all()):
         raise ValueError(f"{value!r:.80} is not a list of {size} numbers up to {LARGEST_INPUT:g}")
-    return [*vector / ((feature.get("unit_length") and np.linalg.norm(vector)) or 1)]
+    length = np.linalg.norm(vector) if feature.get("unit_length") else 1
+    return list(vector / (length or 1))
 
 
 def _local_time(feature, event_ts_us):
@@ -363,15 +411,30 @@ def _text(value):
     if isinstance(value, str) and EXPONENT.fullmatch(value) and math.isfinite(float(value)):
         value = float(value)
     text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
-    if INPUTS["rounds_fractions"] and (match := FRACTION.fullmatch(text)):
-        short = np.float32(x := float(text))
-        is_long = not match[1] or len(match[1]) > 6 or abs(x) < 1e-4
-        if (is_long and abs(x) < 100_000) or text == repr(float(short)):
-            text = repr(float(str(short)))
+
+    if INPUTS["rounds_fractions"]:
+        text = _round_fraction(text)
     if whole := re.fullmatch(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?", text):
         text = "0" if whole[1] == "-0" else whole[1]
     text = text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
-    return "" if value is None or value != value or text in INPUTS["missing"] else text
+    is_missing = value is None or value != value or text in INPUTS["missing"]
+    return "" if is_missing else text
+
+
+def _round_fraction(text):
+    """Spell a fraction as its nearest float32, so that both precisions give one ID."""
+    match = FRACTION.fullmatch(text)
+    if match is None:
+        return text
+
+    number = float(text)
+    rounded = np.float32(number)
+    decimals = match[1]  # None in scientific notation
+    is_long = not decimals or len(decimals) > 6 or abs(number) < 1e-4
+    is_widened_float32 = text == repr(float(rounded))
+    if (is_long and abs(number) < 100_000) or is_widened_float32:
+        return repr(float(str(rounded)))
+    return text
 
 
 def _number(value, missing=None):
@@ -402,7 +465,8 @@ def _identity(text):
 
 
 def _bucket(feature, x):
-    if math.isnan(x := _round(x)):
+    x = _round(x)
+    if math.isnan(x):
         return ""
     if feature["boundaries"]:
         return str(bisect_right(feature["boundaries"], x, key=_round))
@@ -412,14 +476,18 @@ def _bucket(feature, x):
 
 
 def _scaled(feature, x):
-    x = x if feature["mean"] else _round(x)
-    x = feature["missing"] if math.isnan(x) and feature["missing"] is not None else x
+    """Fill in, transform and standardize a numeric feature's value."""
+    if not feature["mean"]:
+        x = _round(x)
+    if math.isnan(x) and feature["missing"] is not None:
+        x = feature["missing"]
     is_learned = feature.get("normalised")
     transform = feature["transform"]
     if math.isnan(x) and not is_learned:
         raise ValueError(f"{feature['column']!r} is missing and has no default")
     if is_learned and abs(x) > LARGEST_NUMBER:
         x = math.copysign(LARGEST_NUMBER, x)
+
     if transform == "signed_log1p":
         x = math.copysign(math.log1p(abs(x)), x)
     elif transform == "log1p":
@@ -430,6 +498,7 @@ def _scaled(feature, x):
         )
     elif transform == "sqrt":
         x = -math.sqrt(-x) if is_learned and x < 0 else math.sqrt(x)
+
     x = (x - feature["mean"]) / feature["scale"]
     if not is_learned and abs(x) > LARGEST_INPUT:
         raise ValueError(f"the scaled value exceeds {LARGEST_INPUT:g}; give a smaller number")

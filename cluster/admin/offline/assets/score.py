@@ -15,22 +15,39 @@ def predict(examples):
     """Return float32[examples, predictions]. Each example maps columns to values. Raises ValueError for an unusable value."""
     if not all(isinstance(example, Mapping) for example in examples):
         raise ValueError("each example must be a JSON object that maps column names to values")
+
     feed = {"numbers": np.array([numbers_of(example) for example in examples], np.float32)}
     for name, field in INPUTS["ids"].items():
-        fids = [fids_of(name, example) for example in examples]
-        longest = field["longest"] or max(1, *map(len, fids))
-        rows = np.zeros(
-            (len(examples), longest, INPUTS["tables"][field["table"]]["width"]), np.float32
-        )
-        for at, own in enumerate(fids):
-            rows[at, : len(own)] = [row_of(field["table"], fid) for fid in own] or 0
-        feed[f"rows:{name}"] = rows if field["pooling"] else rows[:, 0]
-        if field["weighted"]:
-            weights = ([w for _, w in entries_of(field, example)] for example in examples)
-            feed[f"weights:{name}"] = np.float32([w + [0] * (longest - len(w)) for w in weights])
-        feed[f"lengths:{name}"] = np.array([*map(len, fids)], np.int64)
-        feed[f"fids:{name}"] = np.array([(own or [0])[0] for own in fids], np.uint64).view(np.int64)
+        feed |= _feature_inputs(name, field, examples)
     return SESSION.run(None, {node.name: feed[node.name] for node in SESSION.get_inputs()})[0]
+
+
+def _feature_inputs(name, field, examples):
+    """Return all inputs that the model may need for one ID feature. Lists are padded with zeros."""
+    fid_lists = [fids_of(name, example) for example in examples]
+    lengths = [len(fids) for fids in fid_lists]
+    longest = field["longest"] or max(1, *lengths)
+    width = INPUTS["tables"][field["table"]]["width"]
+
+    rows = np.zeros((len(examples), longest, width), np.float32)
+    for index, fids in enumerate(fid_lists):
+        for position, fid in enumerate(fids):
+            rows[index, position] = row_of(field["table"], fid)
+
+    first_fids = [fids[0] if fids else 0 for fids in fid_lists]
+    inputs = {
+        f"rows:{name}": rows if field["pooling"] else rows[:, 0],
+        f"lengths:{name}": np.array(lengths, np.int64),
+        f"fids:{name}": np.array(first_fids, np.uint64).view(np.int64),
+    }
+
+    if field["weighted"]:
+        weights = np.zeros((len(examples), longest), np.float32)
+        for index, example in enumerate(examples):
+            for position, (_, weight) in enumerate(entries_of(field, example)):
+                weights[index, position] = weight
+        inputs[f"weights:{name}"] = weights
+    return inputs
 
 
 if __name__ == "__main__":
