@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
+from trilith.base import phrases
 from trilith.base.errors import PsError
 from trilith.base.metrics import sum_records
 from trilith.cluster.admin.job_target import JobTarget
@@ -249,7 +250,7 @@ class RunningJob:
             self._cached_loop_problem = now_s + _COMPARE_S, problem
             if problem and final is None and now_s >= self._warn_at_s.get(problem.cause, now_s):
                 self._warn_at_s[problem.cause] = now_s + _WARN_S
-                job.notify(f"warning: {problem}")
+                job.notify(f"{phrases.WARNING_PREFIX} {problem}")
         return problem
 
     def _compare_with_baseline(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base import phrases
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.coordinator.shards.memory import memory_problem
@@ -65,7 +66,7 @@ def _diagnosis_as_problems(
     diagnosis: LoopProblem | Underperformance | None, kind: Kind
 ) -> Iterator[Problem]:
     if diagnosis is not None:
-        yield Problem("warning", diagnosis.text, f"likely cause: {diagnosis.cause}", kind)
+        yield Problem("warning", diagnosis.text, f"{phrases.LIKELY_CAUSE} {diagnosis.cause}", kind)
 
 
 def _state_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting
+from trilith.base import formatting, phrases
 from trilith.base.errors import error_signature
 from trilith.base.metrics import declared_metrics
 from trilith.worker.counters import TrainingCounters
@@ -146,7 +146,7 @@ class ProgressEvents:
             is_already_visible = is_logged and flag in line
             if is_new and not is_already_visible:
                 self._reported[flag] = signature
-                yield f"warning: {text}"
+                yield f"{phrases.WARNING_PREFIX} {text}"
 
         yield from self._count_events(progress)
 
@@ -155,14 +155,14 @@ class ProgressEvents:
         quarantined = sum(progress.quarantined.values())
         if self._quarantined.take_if_due(quarantined, now_s):
             reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
-            yield f"warning: records quarantined: {quarantined:,}\n{reasons}"
+            yield f"{phrases.WARNING_PREFIX} records quarantined: {quarantined:,}\n{reasons}"
 
         if self._late.take_if_due(progress.late, now_s):
-            yield f"warning: examples later than source.lateness allows: {progress.late:,}"
+            yield f"{phrases.WARNING_PREFIX} examples later than source.lateness allows: {progress.late:,}"
 
         dropped = progress.batches_dropped
         if self._dropped.take_if_due(dropped, now_s):
-            yield f"warning: batches dropped because their gradient was not finite: {dropped:,}"
+            yield f"{phrases.WARNING_PREFIX} batches dropped because their gradient was not finite: {dropped:,}"
 
 
 class _ReportedCount:

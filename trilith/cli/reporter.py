@@ -17,7 +17,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from trilith.base import formatting
+from trilith.base import formatting, phrases
 from trilith.base.clock import SystemClock
 from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, format_json_line, is_json_logging
@@ -130,7 +130,8 @@ def _print_message(console: Console, message: str) -> None:
         wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
         lines = [part for line in lines for part in wrapper.wrap(line)]
     text = _EVENT_MARKER + ("\n" + " " * len(_EVENT_MARKER)).join(lines)
-    style = "bold yellow" if message.startswith(("warning:", "guard:")) else "bold"
+    needs_attention = message.startswith((phrases.WARNING_PREFIX, phrases.GUARD_PREFIX))
+    style = "bold yellow" if needs_attention else "bold"
     console.print(Text(text, style), soft_wrap=True)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
@@ -47,7 +48,9 @@ if TYPE_CHECKING:
 
 
 # The quarantine reason for a record that was excluded from its batch's gradient.
-SPOILER = "its numbers are too large for this model, and would spoil the gradient of its batch"
+SPOILER = (
+    f"its numbers are too large for this model, and would spoil the {phrases.GRADIENT} of its batch"
+)
 
 # Predictions are buffered and scored this many at a time, for speed (benchmarks.train, lr_default_batch_vs_vw).
 _SCORED_TOGETHER = 8_192

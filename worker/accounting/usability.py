@@ -7,6 +7,7 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.base import phrases
 from trilith.ingest.errors import UnusableDataError
 
 if TYPE_CHECKING:
@@ -20,77 +21,113 @@ WINDOW_RECORDS = 50_000
 _LEAST_UNUSABLE = 10
 _MAX_VALUE_CHARS = 80
 
+
+def _starts_with(phrase: str) -> str:
+    return f"^{re.escape(phrase)}"
+
+
+def _contains(*alternatives: str) -> str:
+    return "|".join(map(re.escape, alternatives))
+
+
+def _label_problem(phrase: str) -> str:
+    return f"{_starts_with(phrases.LABEL)}.* {re.escape(phrase)}"
+
+
+_WRONG_VECTOR_SIZE = re.escape(phrases.WRONG_VECTOR_SIZE).replace(re.escape("{size}"), r"\d+")
+
 # Patterns of quarantine reasons, each with advice for the user. The first match applies.
 _ADVICE: Sequence[tuple[str, str]] = (
     (
-        r"^label\.known_at",
+        _starts_with(phrases.LABEL_TIME),
         "check label.known_at, which must be in the format of event_time; if only positives have that time, also set label.delay",
     ),
-    ("^check", "adjust guard.columns if these values are valid"),
+    (_starts_with(phrases.CHECK), "adjust guard.columns if these values are valid"),
     (
-        "too far ahead",
+        _contains(phrases.TOO_FAR_AHEAD),
         ("sort the files by event time with source.order_by, or raise train.max_jump"),
     ),
     (
-        "^event time '[^']*' is missing",
+        f"{_starts_with(phrases.EVENT_TIME)} '[^']*' {re.escape(phrases.MISSING)}",
         "set event_time.column to the column that holds the time, or remove the records without a time",
     ),
-    ("^event time", "set event_time.unit or event_time.format to match these times"),
     (
-        "^label.* is missing",
+        _starts_with(phrases.EVENT_TIME),
+        "set event_time.unit or event_time.format to match these times",
+    ),
+    (
+        _label_problem(phrases.MISSING),
         "remove the records without a label, or set label.column to another column",
     ),
     (
-        "^label.* a feed's click",
+        _label_problem(phrases.FEED_CLICK),
         "set label.positive_if to the values that count as a click, or add a click column and list the amount after it in labels",
     ),
-    ("^label.* is negative", "set label.loss to squared, which accepts any number"),
-    ("^label.* is beyond", "convert the label to a larger unit"),
+    (_label_problem(phrases.NEGATIVE), "set label.loss to squared, which accepts any number"),
+    (_label_problem(phrases.TOO_LARGE), "convert the label to a larger unit"),
     (
-        "^label",
+        _starts_with(phrases.LABEL),
         'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase", or label.loss to squared to predict an amount or a rate',
     ),
-    ("is missing and has no default", "set the feature's `missing` key to a default number"),
-    ("two readings", ("set source.decimal and source.thousands to match the numbers in the files")),
-    ("^computed", "correct the function, or make it return None for these records"),
+    (_contains(phrases.NO_DEFAULT), "set the feature's `missing` key to a default number"),
     (
-        "list that was cut short",
+        _contains(phrases.TWO_READINGS),
+        ("set source.decimal and source.thousands to match the numbers in the files"),
+    ),
+    (
+        _starts_with(phrases.COMPUTED),
+        "correct the function, or make it return None for these records",
+    ),
+    (
+        _contains(phrases.TRUNCATED_LIST),
         "write the lists in full, or select the member that holds the value, such as column: user.id",
     ),
     (
-        "is not a number",
+        _contains(phrases.NOT_A_NUMBER),
         (
             "list the strings that mean no value in `missing`, or make the feature categorical; in CSV "
             "files, source.decimal and source.thousands define how to read 1.234,50"
         ),
     ),
-    ("holds several values", "make the feature multi_valued"),
+    (_contains(phrases.SEVERAL_VALUES), "make the feature multi_valued"),
     (
-        "an object, or",
+        _contains(phrases.OBJECT),
         "select the object's member that holds the value, such as column: user.id; write bytes as strings",
     ),
     (
-        r"no list of \d+ numbers|value that is no number",
+        f"{_WRONG_VECTOR_SIZE}|{re.escape(phrases.INVALID_VECTOR_ENTRY)}",
         (
             "set the feature's size to the length of its vectors, and write each vector in full as one "
             "list of numbers. NumPy abbreviates long arrays, so use tolist(). For an object, select "
             "the member, such as column: picture.values"
         ),
     ),
-    ("transform|beyond|infinite", "change the feature's transform or scale"),
-    ("encoding|UTF-8|NUL byte", "set source.encoding to the file's encoding"),
     (
-        "fields$",
+        _contains(phrases.TRANSFORM, phrases.BEYOND, phrases.INFINITE),
+        "change the feature's transform or scale",
+    ),
+    (
+        _contains(phrases.ENCODING, phrases.UTF_8, phrases.NUL_BYTE),
+        "set source.encoding to the file's encoding",
+    ),
+    (
+        f"{re.escape(phrases.FIELDS)}$",
         (
             "set source.delimiter, source.quote or source.columns to match the file, or "
             "source.newlines_in_values if quoted values span lines"
         ),
     ),
-    ("quote|carriage return", "set source.quote (null disables it) or source.newlines_in_values"),
-    ("^not JSON", "write each record as one JSON object, as `jq -c` does"),
-    ("source.columns says", "correct source.columns"),
-    ("longer than", "set source.max_record_bytes above the size of the longest record"),
-    ("gradient", "scale numeric features, or lower the learning rates"),
+    (
+        _contains(phrases.QUOTE, phrases.CARRIAGE_RETURN),
+        "set source.quote (null disables it) or source.newlines_in_values",
+    ),
+    (_starts_with(phrases.NOT_JSON), "write each record as one JSON object, as `jq -c` does"),
+    (_contains(phrases.DECLARED_TYPE), "correct source.columns"),
+    (
+        _contains(phrases.LONGER_THAN),
+        "set source.max_record_bytes above the size of the longest record",
+    ),
+    (_contains(phrases.GRADIENT), "scale numeric features, or lower the learning rates"),
 )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
@@ -367,7 +368,7 @@ def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
 
 def non_finite_reason(error: NonFiniteGradientError) -> str:
     """Return the reason to report for records that are skipped because of a NaN or infinite gradient."""
-    return f"gradient for {error.where} is not finite"
+    return f"{phrases.GRADIENT} for {error.where} is not finite"
 
 
 def require_offset_ranges(batch: Batch) -> Spans:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic
 
+from trilith.base import phrases
 from trilith.base.units import RoutineMessage
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import TrainedModel
@@ -182,7 +183,9 @@ def plan_recovery(
     if review.has_other_labels:
         store.location.delete([GUARD])
     if review.has_other_labels and plan.guard is not None:
-        messages.append("guard: starting with a new baseline, because the labels have changed")
+        messages.append(
+            f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"
+        )
 
     is_older = bool(damaged) or wanted.epoch is not None
     return Recovery(

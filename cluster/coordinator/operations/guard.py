@@ -27,6 +27,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from trilith.base import phrases
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
@@ -182,7 +183,7 @@ class PublishingGuard:
             skipped = range(0)
         elif not before:
             self._job.notify(
-                "guard: checks are suspended, because event time advances faster than the guard can follow"
+                f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
             )
         elif skipped == before and self._latest_window >= skipped.stop:
             begin, end = (
@@ -190,7 +191,7 @@ class PublishingGuard:
                 for number in (skipped.start, skipped.stop)
             )
             self._job.notify(
-                f"guard: checks have resumed; if the unchecked events were bad, roll back with "
+                f"{phrases.GUARD_PREFIX} checks have resumed; if the unchecked events were bad, roll back with "
                 f"--skip-time {begin}/{end}"
             )
             skipped = range(0)
@@ -397,12 +398,12 @@ class PublishingGuard:
         """Log an error, unless it has already been logged since the guard last saved its baseline."""
         if error_signature(error) not in self._reported:
             self._reported.add(error_signature(error))
-            self._job.notify(f"guard: {context}{error}")
+            self._job.notify(f"{phrases.GUARD_PREFIX} {context}{error}")
 
     def _report_event(self, event: str, message: str) -> None:
         job = self._job
         hold = self._job.publishing.hold
-        job.notify(f"guard: {message}")
+        job.notify(f"{phrases.GUARD_PREFIX} {message}")
         if self._webhook is not None:
             checkpoint = None if hold is None else hold.checkpoint
             self._webhook.post(
@@ -435,7 +436,7 @@ class PublishingGuard:
             try:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
-                job.notify(f"guard: starting with a new baseline: {error}")
+                job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
 
         hold = job.publishing.hold
         if held is None and hold is None:
@@ -445,7 +446,7 @@ class PublishingGuard:
         self._coordinator.holds.set_hold(replace(hold, checkpoint=held), saves=False)
         where = "" if held is None else f" at the checkpoint of epoch {held.epoch}"
         job.notify(
-            f"guard: publishing is still held{where}; it resumes when the data is normal, or with "
+            f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal, or with "
             "ps-admin resume publishing"
         )
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting
+from trilith.base import formatting, phrases
 from trilith.cluster.coordinator.reports import Problem
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class MemoryForecast:
         problem = memory_problem(status)
         if problem is not None and now_s >= self._due_s.get(key, now_s):
             self._due_s[key] = now_s + _REPEAT_S
-            self._notify(f"warning: {problem.text}; {problem.advice}")
+            self._notify(f"{phrases.WARNING_PREFIX} {problem.text}; {problem.advice}")
         return status
 
 

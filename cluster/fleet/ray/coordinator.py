@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import RayError
 
+from trilith.base import phrases
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     JobBusyError,
@@ -433,7 +434,9 @@ class CoordinatorActor:
         if self._messages[-1:] != [message] and len(self._messages) < _MOST_SAID:
             self._messages.append(message)
         elif len(self._messages) == _MOST_SAID:
-            self._messages.append("warning: further events appear only on the status page")
+            self._messages.append(
+                f"{phrases.WARNING_PREFIX} further events appear only on the status page"
+            )
 
 
 def _job_failure(coordinator: Coordinator) -> Exception | None:

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 from rich.table import Table
 from rich.text import Text
 
+from trilith.base import phrases
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -82,7 +84,7 @@ def _explain(problem: Problem) -> tuple[str, str]:
     if step := NEXT_STEPS.get(problem.kind):
         return problem.advice, step
     # The admin protocol has one string for both parts, in the form "likely cause: CAUSE; REMEDY".
-    if problem.advice.startswith("likely cause:"):
-        cause, _, remedy = problem.advice.partition("; ")
+    if problem.advice.startswith(phrases.LIKELY_CAUSE):
+        cause, _, remedy = problem.advice.partition(phrases.ADVICE_SEPARATOR)
         return cause, remedy
     return "", problem.advice

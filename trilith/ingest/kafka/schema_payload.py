@@ -13,6 +13,7 @@ from uuid import UUID
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBudget, datetime_to_us
 from trilith.ingest.kafka.payload import split_metadata, timestamp_ms, with_metadata
 from trilith.ingest.kafka.registry import RegistryError
@@ -152,7 +153,7 @@ class SchemaPayload:
         self, message: Any, value: bytes, budget: ValueBudget
     ) -> dict[str, Any] | UnusableMessage:
         if len(value) > self._most_bytes:
-            raise UndecodableError(f"longer than {self._most_bytes} bytes")
+            raise UndecodableError(f"{phrases.LONGER_THAN} {self._most_bytes} bytes")
 
         headers = message.headers()
         header = dict(headers).get(_HEADER) if headers else None

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base import phrases
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -42,7 +44,7 @@ def find_wrong_time_units(
     if len(early) > len(_likely_units(early, spec.format)):
         return {}
     return {
-        row: f"event time {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970"
+        row: f"{phrases.EVENT_TIME} {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970"
         for row, unit in units.items()
     }
 

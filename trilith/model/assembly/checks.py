@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.base.section import key, section
 from trilith.model.features.rows import MISSING
 
@@ -32,7 +33,7 @@ class ColumnCheckSection:
         if self.min is not None or self.max is not None:
             numbers = rows.numeric_column(SUBJECT, name)
             if numbers.unreadable is not None:
-                rows.reject(numbers.unreadable, SUBJECT, name, "is not a number")
+                rows.reject(numbers.unreadable, SUBJECT, name, phrases.NOT_A_NUMBER)
             if self.min is not None:
                 below = numbers.values < self.min
                 rows.reject(below, SUBJECT, name, f"is below {self.min:g}")

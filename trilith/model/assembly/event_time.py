@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.compute as pc
 
+from trilith.base import phrases
 from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
 from trilith.model.columns.times import (
     AUTO,
@@ -90,7 +91,7 @@ class EventTimeSpec:
                 bad & rows.numeric_column(_FEATURE, self.column).missing_mask,
                 _FEATURE,
                 self.column,
-                "is missing",
+                phrases.MISSING,
             )
             rows.reject(
                 times == UNKNOWN_ZONE,

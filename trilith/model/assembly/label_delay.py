@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.columns.values import format_scalar
 from trilith.model.columns.zones import load_zone
@@ -20,9 +21,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.model.assembly.event_time import EventTimeSpec
 
-_MISSING = "label.known_at is missing"
-_UNREADABLE = "label.known_at is not a time in the format of event_time"
-_TOO_EARLY = "label.known_at is before the event time"
+_MISSING = f"{phrases.LABEL_TIME} is missing"
+_UNREADABLE = f"{phrases.LABEL_TIME} is not a time in the format of event_time"
+_TOO_EARLY = f"{phrases.LABEL_TIME} is before the event time"
 _DAY_US = 86_400_000_000
 # A log may round its times down to the second, the minute or the day.
 _ROUNDED_TO_US = (1_000_000, 60_000_000, _DAY_US)

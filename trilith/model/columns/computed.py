@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 _REQUESTED_TWICE = 256
 # The subject reported when a row is rejected because a function raised.
 SUBJECT = "computed"
+# An error column holds the exception's type, this separator and the message for each failed row.
+_TYPE_SEPARATOR = ":"
 
 # How a function receives a column. number: float64[n], NaN if missing. text: a list of n strings, None if
 # missing. Both give lists of lists for a list column; numbers and texts do so for any column.
@@ -64,8 +66,9 @@ class ComputedColumn:
         if self.error_column not in columns.schema.names:
             return {}
         reported = columns.column(self.error_column).to_pylist()
-        # The column holds "ExceptionType: message" for each failed row.
-        raised = np.array([text and text.partition(":")[0] for text in reported], object)
+        raised = np.array(
+            [text and text.partition(_TYPE_SEPARATOR)[0] for text in reported], object
+        )
         return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
 
     def compute(
@@ -100,7 +103,7 @@ class ComputedColumn:
                 self._compute([column[half:] for column in arguments], size - half, parts, failures)
                 return
             column = pa.nulls(size)
-            failures.append(f"{type(error).__name__}: {error}")
+            failures.append(f"{type(error).__name__}{_TYPE_SEPARATOR} {error}")
         else:
             failures += [None] * size
 

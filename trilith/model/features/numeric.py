@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.formatted_numbers import (
@@ -54,7 +55,9 @@ _LOG1P_EDGE = -0.999
 _FLOAT32_DIGITS = 9
 # Advice for values outside a transform's domain.
 _DOMAIN_ADVICE = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
-_TWO_READINGS = "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5"
+_TWO_READINGS = (
+    f"is a number with {phrases.TWO_READINGS}, such as 1,234 or (5); write 1234, 1.234 or -5"
+)
 # The largest magnitude of a bucket number, so that it fits an integer identity.
 _LARGEST_BUCKET = 2.0**47
 _cached_boundaries = cache(lambda rules, boundaries: rules.round(boundaries))
@@ -419,18 +422,24 @@ def _reject_invalid_numbers(
         if unreadable.any():
             two_readings = ambiguous_number_mask(rows.column(feature, column), unreadable)
             rows.reject(two_readings, feature, column, _TWO_READINGS)
-        rows.reject(unreadable, feature, column, "is not a number")
+        rows.reject(unreadable, feature, column, phrases.NOT_A_NUMBER)
 
-    rows.reject(bad & numbers.missing_mask, feature, column, "is missing and has no default")
-    rows.reject(bad & np.isinf(numbers.values), feature, column, "is infinite")
+    rows.reject(bad & numbers.missing_mask, feature, column, phrases.NO_DEFAULT)
+    rows.reject(bad & np.isinf(numbers.values), feature, column, f"is {phrases.INFINITE}")
     large = np.abs(numbers.values) > LARGEST_INPUT
     rows.reject(
-        bad & large, feature, column, f"is beyond {LARGEST_INPUT:g}; scale it, or use log1p"
+        bad & large,
+        feature,
+        column,
+        f"{phrases.TOO_LARGE} {LARGEST_INPUT:g}; scale it, or use log1p",
     )
     if instead:
         negative = numbers.values < 0
-        problem = f"is a number that the transform cannot take{instead}"
+        problem = f"is a number that the {phrases.TRANSFORM} cannot take{instead}"
         rows.reject(bad & negative, feature, column, problem)
     rows.reject(
-        bad, feature, column, f"is beyond {LARGEST_INPUT:g} once scaled; give a larger scale"
+        bad,
+        feature,
+        column,
+        f"{phrases.TOO_LARGE} {LARGEST_INPUT:g} once scaled; give a larger scale",
     )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.base import phrases
 from trilith.model.columns.arrow import as_lists, is_list, take_rows
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import parse_numbers
@@ -24,12 +25,12 @@ if TYPE_CHECKING:
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.columns.numbers import NumericColumn
 
-NOT_TEXT = "is bytes that are not UTF-8, an object, or a date beyond the year 9999"
-_SEVERAL = "holds several values where one is needed; a multi_valued feature takes them"
+NOT_TEXT = f"is bytes that are not UTF-8, {phrases.OBJECT} a date beyond the year 9999"
+_SEVERAL = f"{phrases.SEVERAL_VALUES} where one is needed; a multi_valued feature takes them"
 
 
-# The rejection reason for a missing value.
-MISSING = "is missing"
+# The rejection reason for a missing value. Rejection.is_missing recognizes only this exact problem.
+MISSING = phrases.MISSING
 
 
 class Rejection(NamedTuple):
@@ -50,6 +51,11 @@ class Rejection(NamedTuple):
     def is_missing(self) -> bool:
         """Whether the row was rejected for a missing value."""
         return self.problem == MISSING
+
+    @property
+    def problem_without_advice(self) -> str:
+        """The problem alone, for callers to whom its advice does not apply."""
+        return self.problem.partition(phrases.ADVICE_SEPARATOR)[0]
 
 
 class InputRows:
@@ -173,12 +179,12 @@ def _list_column_reason(name: str, values: Column) -> str:
 
 
 _SUBJECTS = {
-    "label": "label",
+    "label": phrases.LABEL,
     "weight": "weight",
-    "event_time": "event time",
+    "event_time": phrases.EVENT_TIME,
     "explode": "explode:",
-    "check": "check:",
-    "computed": "computed:",
+    "check": f"{phrases.CHECK}:",
+    "computed": f"{phrases.COMPUTED}:",
     "statistics": "statistics:",
     "selection": "selection:",
 }

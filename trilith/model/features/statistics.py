@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import Duration, Name, Text, key, section
 from trilith.model.features.counted import SUBJECT, CountingEnricher
@@ -180,9 +181,9 @@ class Statistics(CountingEnricher):
             numbers = rows.numeric_column(SUBJECT, name)
             values[:, index] = numbers.values
             if numbers.unreadable is not None:
-                rows.reject(numbers.unreadable, SUBJECT, name, "is not a number")
+                rows.reject(numbers.unreadable, SUBJECT, name, phrases.NOT_A_NUMBER)
             beyond = np.abs(numbers.values) > LARGEST_NUMBER
-            rows.reject(beyond, SUBJECT, name, f"is beyond {LARGEST_NUMBER:g}")
+            rows.reject(beyond, SUBJECT, name, f"{phrases.TOO_LARGE} {LARGEST_NUMBER:g}")
         return values
 
     def keys(self, examples: Examples) -> Keys:

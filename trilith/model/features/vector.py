@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base import phrases
 from trilith.base.section import Name, Text, key, section
 from trilith.model.columns.arrow import (
     ListColumn,
@@ -109,7 +110,7 @@ class Vector(_VectorFeature):
         lists = _parse_vectors(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
         has_size = lengths == self.size
-        problem = f"is no list of {self.size} numbers"
+        problem = f"is {phrases.WRONG_VECTOR_SIZE.format(size=self.size)}"
         rows.reject(~has_size & (lengths > 0), self.name, self.column, problem)
 
         values = (
@@ -117,7 +118,7 @@ class Vector(_VectorFeature):
         )
         usable = has_size.copy()
         usable[has_size] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
-        problem = f"has a value that is no number, or beyond {LARGEST_INPUT:g}"
+        problem = f"has a {phrases.INVALID_VECTOR_ENTRY}, or beyond {LARGEST_INPUT:g}"
         rows.reject(has_size & ~usable, self.name, self.column, problem)
 
         values = values[usable[has_size]]

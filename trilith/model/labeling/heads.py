@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.model.errors import ModelError
 from trilith.model.graph import concat_tensors
 from trilith.model.labeling.target import Target
@@ -203,7 +204,9 @@ class HeadLabels(Target):
                     rows.rejections.setdefault(row, rejection)
 
         has_no_label: Bool = np.isnan(labels).sum(axis=1) == len(self._labels)
-        rows.reject(has_no_label, "label", self._labels[0].column, "is missing, as are all others")
+        rows.reject(
+            has_no_label, "label", self._labels[0].column, f"{phrases.MISSING}, as are all others"
+        )
         return labels
 
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base import phrases
 from trilith.model.columns.arrow import to_simplest_type, trim_and_nullify_blanks
 from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
@@ -152,9 +153,14 @@ class LabelSpec(Target):
         if not good.all():
             rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
-            rows.reject(np.abs(values) > largest, _FEATURE, self.column, f"is beyond {largest:g}")
             rows.reject(
-                ~good, _FEATURE, self.column, f"is negative, which {self.loss.name} loss cannot use"
+                np.abs(values) > largest, _FEATURE, self.column, f"{phrases.TOO_LARGE} {largest:g}"
+            )
+            rows.reject(
+                ~good,
+                _FEATURE,
+                self.column,
+                f"{phrases.NEGATIVE}, which {self.loss.name} loss cannot use",
             )
             values = np.where(good, values, 0.0)
         return values.astype(np.float32)

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
     from trilith.ps.messages import StateUpdate
 
+# Starts the stored name of a regression input that holds the value of a numeric attribute.
+NUMBER_INPUT_PREFIX = "value of "
+
 
 class Events(NamedTuple):
     """A batch as the sources see it. Its labels are the events' weights, which are positive if they count.

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.model.columns.packed import packed_column_name
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
-from trilith.model.recommender.candidates import ClickInput
+from trilith.model.recommender.candidates import NUMBER_INPUT_PREFIX, ClickInput
 from trilith.model.recommender.exposure import position_bias_weights
 from trilith.model.recommender.kernels.feed import POSITION, write_inputs
 from trilith.model.recommender.regression import FeedRegression
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.candidates import Candidates, CandidateSource
 
 CLICKS = "clicks"
+# Starts the stored name of each input.
+_NAME_PREFIX = "feed: "
 # The number of one-split decision trees that the regression fits besides its linear terms.
 _STUMPS = 32
 # The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
@@ -60,7 +62,7 @@ class ClickModel:
             *(ClickInput(f"logit of {label}") for label in scored),
         ]
         self.scorer_inputs = slice(len(inputs) - len(scored), len(inputs))
-        self.names = tuple(f"feed: {feature.name}" for feature in inputs)
+        self.names = tuple(_NAME_PREFIX + feature.name for feature in inputs)
         self.column = packed_column_name(self.names)
 
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
@@ -71,9 +73,8 @@ class ClickModel:
 
     def dense_shape(self) -> DenseShape:
         linear = tuple(self._columns.tolist())
-        numbers = tuple(
-            column for column in linear if self.names[column].startswith("feed: value of ")
-        )
+        number_prefix = _NAME_PREFIX + NUMBER_INPUT_PREFIX
+        numbers = tuple(column for column in linear if self.names[column].startswith(number_prefix))
         optimizer = FeedRegression(len(linear), linear, _STUMPS, numbers=numbers)
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.base import phrases
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.recommender.impressions import POSITION_COLUMN
@@ -81,7 +82,7 @@ class EventWeights(LabelSpec):
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
         lacks_item = _hash_ids(rows, self.column) == MISSING_IDENTITY
-        rows.reject(lacks_item, _SUBJECT, self.column, "is missing")
+        rows.reject(lacks_item, _SUBJECT, self.column, phrases.MISSING)
 
         has_user = self.has_user(rows)
         clicks = self.clicks(rows)
@@ -154,15 +155,14 @@ class EventWeights(LabelSpec):
                 if rejection.is_missing:
                     has_label[row] = False
                 elif has_label[row]:
-                    without_advice = rejection.problem.partition("; ")[0]
-                    problem = f"{without_advice} (it is a feed's click)"
+                    problem = f"{rejection.problem_without_advice} (it is {phrases.FEED_CLICK})"
                     rows.rejections[row] = rejection._replace(problem=problem)
             clicks[has_label] = labels[has_label]
 
         if rows.has_typed_column(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.
             has_position = ~rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN).missing_mask
-            problem = f"is missing, but the record has a {POSITION_COLUMN}"
+            problem = f"{phrases.MISSING}, but the record has a {POSITION_COLUMN}"
             rows.reject(has_position & ~has_label, "label", column, problem)
         return clicks
 

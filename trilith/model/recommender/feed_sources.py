@@ -12,6 +12,7 @@ from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.candidates import (
+    NUMBER_INPUT_PREFIX,
     AttributeValues,
     CandidateSource,
     ClickInput,
@@ -306,7 +307,7 @@ class Affinities(FeedSource):
         # Logged inputs are matched by name, and another feed on the same stream may use the other scale.
         scale = " on a log scale" if self.state.compresses_numbers else ""
         for attribute in self.state.numbers:
-            yield ClickInput(f"value of {attribute.name}{scale}")
+            yield ClickInput(f"{NUMBER_INPUT_PREFIX}{attribute.name}{scale}")
 
     def example_groups(self, batch: Batch, items: U64, rows: I64) -> Groups:
         """Return the groups of some of a batch's examples, given the items of all."""

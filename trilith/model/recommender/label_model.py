@@ -15,7 +15,7 @@ from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
-from trilith.model.recommender.candidates import distinct_ids
+from trilith.model.recommender.candidates import NUMBER_INPUT_PREFIX, distinct_ids
 from trilith.model.recommender.feed_sources import Groups, HighCtrItems
 from trilith.model.recommender.label_sums import (
     COUNT,
@@ -154,7 +154,7 @@ class LabelModel:
         self._names = (
             *means,
             "click",
-            *(f"value of {a.name}" for a in state.numbers),
+            *(f"{NUMBER_INPUT_PREFIX}{a.name}" for a in state.numbers),
             *extra_inputs,
         )
         self._columns = np.arange(len(self._names))
@@ -171,7 +171,9 @@ class LabelModel:
         parts = (("", terms.INPUTS), *((name, 1) for name in self._names), ("stumps\t", _STUMPS))
         linear = tuple(self._columns.tolist())
         shapes = {}
-        numbers = tuple(column for column in linear if self._names[column].startswith("value of "))
+        numbers = tuple(
+            column for column in linear if self._names[column].startswith(NUMBER_INPUT_PREFIX)
+        )
         for label in self.labels:
             optimizer = FeedRegression(
                 len(linear), linear, _STUMPS, label.spec.loss.link, is_eager=True, numbers=numbers

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as compute
 import pyarrow.csv as pc
 
+from trilith.base import phrases
 from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
 from trilith.ingest.sources.csv.headers import split_fields
@@ -231,7 +232,9 @@ class RecordParser:
             try:
                 line = self._recode_to_utf8(record)
             except UnicodeDecodeError:
-                reason = f"not {self._encoding} text; is source.encoding that of the file?"
+                reason = (
+                    f"not {self._encoding} text; is source.{phrases.ENCODING} that of the file?"
+                )
                 bad.append(_Bad(i, reason, printable_text(record)))
                 continue
             if forbidden := self._find_forbidden_byte(line):
@@ -246,7 +249,7 @@ class RecordParser:
 
     def _find_forbidden_byte(self, text: bytes) -> str | None:
         if b"\0" in text:
-            return "NUL byte"
+            return phrases.NUL_BYTE
         if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:
             return "unit separator in the data"
         return None
@@ -274,7 +277,13 @@ class RecordParser:
 
         if n == 1:
             text = self._restore_delimiter(printable_text(data))
-            bad.append(_Bad(int(indices[0]), "unclosed quote or stray carriage return", text))
+            bad.append(
+                _Bad(
+                    int(indices[0]),
+                    f"unclosed {phrases.QUOTE} or stray {phrases.CARRIAGE_RETURN}",
+                    text,
+                )
+            )
             return []
         records = split_records(data, self._format.framing)
         half = n // 2
@@ -302,7 +311,7 @@ class RecordParser:
             if row.number is None or row.number > len(indices):
                 return "error"
             few = row.actual_columns < row.expected_columns
-            reason = f"{'fewer' if few else 'more'} than {row.expected_columns} fields"
+            reason = f"{'fewer' if few else 'more'} than {row.expected_columns} {phrases.FIELDS}"
             text = self._restore_delimiter(printable_text((row.text or "").encode()))
             wrong.append(_Bad(int(indices[row.number - 1]), reason, text))
             return "skip"

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from trilith.base import phrases
 from trilith.ingest.sources.formats.change_records import (
     ENVELOPE_MEMBERS,
     are_cdc_lines,
@@ -253,13 +254,13 @@ def parse_object_leniently(line: bytes) -> dict[str, Any] | str:
         value = json.loads(line.decode())
         json.dumps(value, ensure_ascii=False).encode()
     except UnicodeDecodeError:
-        return "not UTF-8 text"
+        return f"not {phrases.UTF_8} text"
     except UnicodeEncodeError:
         return "half of a surrogate pair, which is no text"
     except RecursionError:
         return "JSON that is nested too deeply"
     except json.JSONDecodeError:
-        return "not JSON"
+        return phrases.NOT_JSON
     except ValueError:
         return "a number of too many digits"
     return value if isinstance(value, dict) else "not a JSON object"

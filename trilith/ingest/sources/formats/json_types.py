@@ -9,6 +9,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base import phrases
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -42,7 +44,7 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
         else:
             fits = _type_mask(column, scalar)
         for row in np.unique(rows[~fits]):
-            reasons.setdefault(int(row), f"{name} is not {kind}, as source.columns says")
+            reasons.setdefault(int(row), f"{name} is not {kind}, as {phrases.DECLARED_TYPE}")
     return reasons
 
 

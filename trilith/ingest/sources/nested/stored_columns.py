@@ -8,6 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base import phrases
 from trilith.ingest.sources.nested.stored_entries import (
     extract_json_member,
     extract_map_value,
@@ -227,7 +228,7 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
             raw.validate(full=True)
             for row, value in enumerate(raw.to_pylist()):
                 if not _is_valid_utf8(value):
-                    reasons.setdefault(row, f"{name} is not UTF-8 text")
+                    reasons.setdefault(row, f"{name} is not {phrases.UTF_8} text")
     return reasons
 
 

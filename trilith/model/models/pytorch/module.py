@@ -343,7 +343,8 @@ class ModuleSpec:
             raise self.make_error(error.reason) from error
         except Exception as error:
             problem = f"{what}{self.locate(error)}: {type(error).__name__}: {error}"
-            if self.has_mixed_dims and "NoneType" in problem:
+            # With mixed sizes, x.ids is None. Python and PyTorch name that type in their errors.
+            if self.has_mixed_dims and "NoneType" in str(error):
                 advice = ". Table sizes differ, so use x.embeddings or x.flat instead of x.ids"
             raise self.make_error(problem + advice) from error
 
