@@ -31,6 +31,9 @@ _PRIOR_ROWS = 10
 _COMBINED_COMPONENTS = 16
 _TINY = 1e-30  # prevents a division by zero
 
+# A leak may have a few exceptions in the other class: this share of the count that chance would give.
+_EXCEPTION_SHARE = 0.01
+
 
 class Leak(NamedTuple):
     """A column's effect on the label. It is not certain if an honest feature, such as in_stock, may have it."""
@@ -215,5 +218,5 @@ def _are_pure(values: slice | I64, counts: I64, other_counts: I64, *, coverage: 
     class_share = counts.sum() / (counts.sum() + other_counts.sum())
 
     covers_class = inside >= coverage * counts.sum()
-    is_rare_outside = outside <= 0.01 * inside * (1 - class_share)  # 1% of the expected count
+    is_rare_outside = outside <= _EXCEPTION_SHARE * inside * (1 - class_share)
     return bool(covers_class and is_rare_outside and class_share**inside < _CHANCE)

@@ -26,6 +26,13 @@ _AMBIGUOUS_SEPARATORS = ";,^ "
 # A part with a digit, or a padding token such as <PAD>, is an ID rather than a word.
 _CODE = re.compile(r"(?i)\d|^\W?pad\W?$")
 
+# Many lists have one entry, so a separator need occur in only this share of the strings.
+_SEPARATED_SHARE = 0.1
+# Commas and spaces also occur in prose, which is ruled out if more than this share of the parts look like codes.
+_CODE_SHARE = 0.9
+# The IDs in lists recur, so fewer than this share of them are distinct.
+_DISTINCT_ID_SHARE = 0.7
+
 
 def check_list_separators(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning for each multi-valued feature whose separator does not match its strings."""
@@ -85,16 +92,16 @@ def infer_separator(texts: Sequence[str]) -> str | None:
 
 def _splits_into_ids(texts: Sequence[str], separator: str) -> bool:
     """Return whether a character is common in the strings, and separates IDs rather than prose."""
-    is_common = sum(separator in text for text in texts) >= max(2, 0.1 * len(texts))
+    is_common = sum(separator in text for text in texts) >= max(2, _SEPARATED_SHARE * len(texts))
     if not is_common:
         return False
 
     parts = [part.strip() for text in texts for part in text.split(separator)]
-    are_codes = sum(bool(_CODE.search(part)) for part in parts) > 0.9 * len(parts)
+    are_codes = sum(bool(_CODE.search(part)) for part in parts) > _CODE_SHARE * len(parts)
     is_prose = separator in ", " and not are_codes and any(" " in text for text in texts)
     if is_prose:
         return False
 
     ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in set(parts)}
-    ids_recur = len(ids) < 0.7 * len(parts)
+    ids_recur = len(ids) < _DISTINCT_ID_SHARE * len(parts)
     return ids_recur or separator not in _AMBIGUOUS_SEPARATORS

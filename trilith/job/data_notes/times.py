@@ -57,6 +57,12 @@ _LEAST_TIMES = 8
 # Logs from several hosts are slightly unordered. Data sorted by another column has many more late records.
 _LATE_SHARE = 0.2
 
+# Shuffled times fall about as often as they rise. Times in descending order fall far more often.
+_DESCENDING_FALLS_PER_RISE = 4
+# Training corrects a few times that are far ahead, which would make all later records seem late.
+# The check for late records therefore ignores the times above this quantile.
+_TRUSTED_QUANTILE = 0.9
+
 
 def read_times(column: Column, spec: EventTimeSpec) -> I64:
     """Return a column's times in microseconds since 1970, with -1 for the invalid ones."""
@@ -206,13 +212,12 @@ def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
     steps = np.diff(times)
     falls = int((steps < 0).sum())
     rises = int((steps > 0).sum())
-    is_mostly_descending = falls > 1 + 4 * rises
+    is_mostly_descending = falls > 1 + _DESCENDING_FALLS_PER_RISE * rises
     if is_mostly_descending:
         return "has its newest record first"
     if lateness_s is None:
         return None
 
-    # Training corrects a few times that are far ahead, which would make all later records seem late.
-    times = times[times <= np.quantile(times, 0.9)]
+    times = times[times <= np.quantile(times, _TRUSTED_QUANTILE)]
     is_late = np.maximum.accumulate(times) - times > lateness_s * 1e6
     return "is not in time order" if is_late.mean() > _LATE_SHARE else None

@@ -51,6 +51,19 @@ _ENTRY_WORDS = 4
 _FIRST_EXCEL_DAY = 20_000
 _LAST_EXCEL_DAY = 60_000
 
+# The first values of a column suffice to recognize prose and lists.
+_TEXT_PROBES = 1_000
+_LIST_PROBES = 3_000
+# Trying every date format is slow, so a format must first parse one of a few values that are short enough for a date.
+_DATE_PROBES = 10
+_DATE_CHARS = 40
+# Known words must fill most of a column, but not all of it, because shops add words of their own.
+_KNOWN_WORD_SHARE = 0.8
+# The entries of lists recur, so fewer than this share of them are distinct.
+_DISTINCT_ENTRY_SHARE = 0.7
+# Commas also occur in names, so they separate entries only if this share of the values has one.
+_COMMA_LIST_SHARE = 0.2
+
 
 def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = False) -> Feature:
     """Return the feature for an attribute. `varies` says that it differs between a product's variants."""
@@ -112,7 +125,7 @@ def _is_text(column: ColumnProfile, guess: str) -> bool:
         return False
     if column.name_has_any_word(TEXTS) or column.separator == " ":
         return True
-    return _mean_words(column.values[:1_000]) > _TEXT_WORDS
+    return _mean_words(column.values[:_TEXT_PROBES]) > _TEXT_WORDS
 
 
 def _mean_words(texts: Sequence[str]) -> float:
@@ -136,7 +149,11 @@ def date_formats(column: ColumnProfile) -> list[str]:
 
     # Map the parsed times to the first format that gives them. None is an invalid date.
     readings: dict[tuple[int | None, ...], str] = {}
-    probes = [value for value in values[:10] if len(value) < 40 and re.search(r"\d\D+\d", value)]
+    probes = [
+        value
+        for value in values[:_DATE_PROBES]
+        if len(value) < _DATE_CHARS and re.search(r"\d\D+\d", value)
+    ]
     for form in ("iso", "%Y/%m/%d", "%Y/%m/%d %H:%M:%S", *DATE_PATTERNS):
         if any(date_seconds(value, form) is not None for value in probes):
             readings.setdefault(tuple(date_seconds(value, form) for value in values), form)
@@ -187,7 +204,7 @@ def _is_worded(column: ColumnProfile, words: Collection[str]) -> bool:
     is_known = np.array(
         [value.rpartition("/")[2].lower() in words for value in column.values], np.bool_
     )
-    return bool(column.counts[is_known].sum() > 0.8 * column.counts.sum())
+    return bool(column.counts[is_known].sum() > _KNOWN_WORD_SHARE * column.counts.sum())
 
 
 def _is_mostly_numeric(column: ColumnProfile) -> bool:
@@ -203,7 +220,7 @@ def _list_separator(column: ColumnProfile) -> str | None:
     has_list_name = column.name_has_any_word(_LISTS)
     if column.name_has_any_word(TEXTS) and not has_list_name:
         return None
-    values = column.values[:3_000]
+    values = column.values[:_LIST_PROBES]
     if column.words[-1:] == ("category",) and any(" > " in value for value in values):
         return None  # one path in a taxonomy, such as "Food, Beverages & Tobacco > Tea"
 
@@ -215,7 +232,7 @@ def _list_separator(column: ColumnProfile) -> str | None:
     if not parts or (_mean_words(parts) > _ENTRY_WORDS and not has_list_name):
         return column.separator
 
-    parts_recur = len({*parts} - {*values}) < 0.7 * len(parts)
+    parts_recur = len({*parts} - {*values}) < _DISTINCT_ENTRY_SHARE * len(parts)
     # Combinations make up many of a list's values, but few names are like "Little, Brown".
-    is_usual = separator != "," or len(lists) >= 0.2 * len(values)
+    is_usual = separator != "," or len(lists) >= _COMMA_LIST_SHARE * len(values)
     return separator if has_list_name or (parts_recur and is_usual) else column.separator

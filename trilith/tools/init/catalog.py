@@ -66,6 +66,12 @@ _FEWEST_TITLES = 50
 # A table of two columns with more rows per item than this lists users and their items.
 _MOST_VARIANTS = 5
 
+# The first values of a column, and the start of each, suffice to recognize links and objects.
+_PROBED_VALUES = 200
+_PROBED_CHARS = 300
+# A category with more values per item than this groups hardly any items, so it adds nothing to the item's ID.
+_UNIQUE_SHARE = 0.9
+
 
 class CatalogDrafter(RecommenderDrafter):
     """Drafts a feed that starts from a list of items."""
@@ -362,10 +368,10 @@ class CatalogDrafter(RecommenderDrafter):
         if self._describes_site(column):
             reason = "it is a link, an address or a setting of the site"
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, reason)
-        if _most_match(_OBJECTS, column.values[:200]):
+        if _most_match(_OBJECTS, column.values[:_PROBED_VALUES]):
             return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
 
-        is_unique = len(column.values) > 0.9 * max(described_items, column.present.sum())
+        is_unique = len(column.values) > _UNIQUE_SHARE * max(described_items, column.present.sum())
         if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None
@@ -373,7 +379,9 @@ class CatalogDrafter(RecommenderDrafter):
     def _describes_site(self, column: ColumnProfile) -> bool:
         if column.name_has_any_word(PAGE_WORDS) or re.fullmatch(self._export.settings, column.name):
             return True
-        return _most_match(_LINK, [value[:300] for value in column.values[:200]])
+        return _most_match(
+            _LINK, [value[:_PROBED_CHARS] for value in column.values[:_PROBED_VALUES]]
+        )
 
 
 def _most_match(pattern: re.Pattern[str], values: Sequence[str]) -> bool:

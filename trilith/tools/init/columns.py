@@ -42,6 +42,21 @@ _BLANKS = frozenset(
 # A numeric column may have this share of other values, in addition to its missing ones.
 _STRAY_SHARE = 0.02
 
+# The first values or lists of a column suffice to recognize its format.
+_PROBED_VALUES = 200
+_PROBED_LISTS = 500
+# A column holds strings if more than this share of the probed values are not numbers. Fewer may mark missing values.
+_STRING_SHARE = 0.7
+# In ID:NUMBER entries, the number varies if IDs recur with another number in more than this share of the cases.
+_VARYING_SHARE = 0.2
+# Counts are mostly small, unlike codes: their median is low, or several times smaller than their maximum.
+_SMALL_COUNT = 12
+_COUNT_MAX_TO_MEDIAN = 4
+# From this size, the number of an entry is a Unix time (2001 or later) and not a weight.
+_SMALLEST_TIMESTAMP = 1e9
+# Arrow writes whole floats below this size without an exponent.
+_LARGE_FLOAT = 1e9
+
 
 def name_words(name: str) -> tuple[str, ...]:
     return tuple(word.lower() for word in _WORD.findall(name))
@@ -151,8 +166,8 @@ class ColumnProfile:
             return None
 
         # Rule out a column of strings quickly, by its first values.
-        head = parse_numbers(pa.array(self.values[:200], pa.string())).values
-        if np.isnan(head).mean() > 0.7:
+        head = parse_numbers(pa.array(self.values[:_PROBED_VALUES], pa.string())).values
+        if np.isnan(head).mean() > _STRING_SHARE:
             return None
 
         parsed = parse_numbers(pa.array(self.values, pa.string())).values
@@ -190,7 +205,9 @@ class ColumnProfile:
     @cached_property
     def is_stringified_list(self) -> bool:
         """Whether the values are strings such as "['a', 'b']"."""
-        return not self.is_typed_list and are_bracketed_lists(self.values[:200], self.separator)
+        return not self.is_typed_list and are_bracketed_lists(
+            self.values[:_PROBED_VALUES], self.separator
+        )
 
     @cached_property
     def has_weighted_ids(self) -> bool:
@@ -218,7 +235,7 @@ class ColumnProfile:
     @cached_property
     def padding(self) -> str | None:
         """The value that fills the lists to one length. It repeats at one end, and never occurs inside."""
-        rows = [row for row in self.lists[:500] if row]
+        rows = [row for row in self.lists[:_PROBED_LISTS] if row]
         if len({len(row) for row in rows}) != 1:
             return None
         most_common = mode(chain(*rows))
@@ -233,7 +250,7 @@ class ColumnProfile:
     @cached_property
     def entries(self) -> list[str]:
         """The entries of the first lists, without padding."""
-        return [entry for entry in chain(*self.lists[:500]) if entry != self.padding]
+        return [entry for entry in chain(*self.lists[:_PROBED_LISTS]) if entry != self.padding]
 
     @cached_property
     def lists(self) -> list[list[str]]:
@@ -253,11 +270,13 @@ def are_weights(pairs: Sequence[Sequence[str]], column: ColumnProfile, *, is_lik
     ids = len({name for name, _ in pairs})
 
     # A count varies for one ID, unlike its category, and is mostly small, unlike a code.
-    varies = len({*pairs}) - ids > 0.2 * min(ids, len(pairs) - ids)
-    are_counts = is_likely or (varies and np.median(numbers) <= max(12, numbers.max() / 4))
+    varies = len({*pairs}) - ids > _VARYING_SHARE * min(ids, len(pairs) - ids)
+    are_counts = is_likely or (
+        varies and np.median(numbers) <= max(_SMALL_COUNT, numbers.max() / _COUNT_MAX_TO_MEDIAN)
+    )
     are_fields = ids <= max(map(len, column.lists))  # as in os:1|site:3
     are_scores = any("." in number for _, number in pairs)
-    are_below_timestamps = (np.abs(numbers) < 1e9).all()
+    are_below_timestamps = (np.abs(numbers) < _SMALLEST_TIMESTAMP).all()
     return bool(are_below_timestamps and (are_scores or (are_counts and not are_fields)))
 
 
@@ -265,7 +284,7 @@ def _to_strings(column: Column) -> Any:
     if pt.is_floating(column.type):
         numbers = parse_numbers(column).values + 0.0  # the sum turns -0 into 0
         # Arrow formats floats far faster than Python, but writes large integers with an exponent.
-        if not (np.abs(numbers) >= 1e9).any():
+        if not (np.abs(numbers) >= _LARGE_FLOAT).any():
             return pa.array(numbers, mask=np.isnan(numbers)).cast(pa.string())
     return as_strings(column)[0]
 

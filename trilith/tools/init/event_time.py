@@ -44,6 +44,26 @@ _FIRST_EXCEL_DAY = 32_000
 _LAST_EXCEL_DAY = 55_000
 _MOST_EXCEL_DAYS = 7_000
 
+# Real logs have a few late records, so this share of them does not make a file unordered.
+_LATE_SHARE = 0.01
+# For the same reason, numbers count as rising if more than this share of their steps do not fall.
+_RISING_SHARE = 0.99
+# The first values of a column suffice to recognize numbers and dates.
+_NUMBER_PROBES = 1_000
+_DATE_PROBES = 20
+# Finer times order events better. These are shares of the number of distinct values in the finest time column.
+_COARSE_SHARE = 0.01
+_FINE_SHARE = 0.8
+# Unix times are large, and those of one log are close together, unlike amounts and most IDs.
+_SECONDS_IN_1973 = 1e8
+_SECONDS_IN_2001 = 1e9
+_LATEST_TO_EARLIEST = 1.5
+# Unordered numbers with at most this many distinct values are more likely codes than times.
+_MOST_CODES = 20
+# A log's time span and a column's range leave out the extremes, which may be placeholders or wrong times.
+_SPAN_QUANTILES = (0.001, 0.999)
+_RANGE_QUANTILES = (0.01, 0.99)
+
 
 @dataclass(frozen=True, slots=True)
 class TimeColumn:
@@ -70,13 +90,15 @@ class TimeColumn:
 
     @property
     def span_us(self) -> int:
-        first, last = np.quantile(self.valid_times_us, [0.001, 0.999])
+        first, last = np.quantile(self.valid_times_us, _SPAN_QUANTILES)
         return int(last - first)
 
     @property
     def is_ordered(self) -> bool:
         """Whether hardly any record is older than the previous record."""
-        return bool((np.diff(self.valid_times_us) < 0).sum() < 0.01 * len(self.valid_times_us))
+        return bool(
+            (np.diff(self.valid_times_us) < 0).sum() < _LATE_SHARE * len(self.valid_times_us)
+        )
 
     @property
     def section(self) -> dict[str, str]:
@@ -100,7 +122,7 @@ def parse_times(
     are_numbers = column.numbers is not None
     if not (are_numbers or is_certain or column.name_has_any_word(_STAMPS)):
         # Any number parses as a time, so codes and versions that are mostly numbers must give plausible dates.
-        are_numbers = bool(np.isfinite(parse_numbers(values[:1_000]).values).mean() > 0.5)
+        are_numbers = bool(np.isfinite(parse_numbers(values[:_NUMBER_PROBES]).values).mean() > 0.5)
 
     best = guess_formats(values, formats, are_numbers=are_numbers and not given)
     if not best and "s" in formats:  # seconds since the log began need not be plausible dates
@@ -141,10 +163,11 @@ def choose_event_time(usable: Sequence[TimeColumn]) -> TimeColumn | None:
         key=lambda candidate: (
             not candidate.column.name_has_any_word(_OTHER_TIMES),
             candidate.has_calendar_dates,
-            len(candidate.column.values) > 0.01 * most,  # not far coarser than the finest time
+            len(candidate.column.values)
+            > _COARSE_SHARE * most,  # not far coarser than the finest time
             candidate.column.name_has_any_word(_EVENTS),
             candidate.is_ordered,
-            len(candidate.column.values) > 0.8 * most,  # about as fine
+            len(candidate.column.values) > _FINE_SHARE * most,  # about as fine
             # A label becomes known after its event.
             -np.median(candidate.valid_times_us),
         ),
@@ -159,7 +182,7 @@ def describe_ambiguity(first: str, other: str) -> str:
 def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool:
     """Return whether any file is out of time order. Large files may be slightly out of order."""
     tolerance_us = 0 if is_complete else HOUR_US
-    tolerated_records = 0 if is_complete else 0.01 * len(file_of)
+    tolerated_records = 0 if is_complete else _LATE_SHARE * len(file_of)
 
     late_records = 0
     for file in np.unique(file_of):
@@ -173,14 +196,14 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     """Return the units and patterns that are worth trying on a column, the preferred one first."""
     numbers = column.numbers
     if numbers is None:
-        has_dates = any(map(_DATE_START.match, column.values[:20]))
+        has_dates = any(map(_DATE_START.match, column.values[:_DATE_PROBES]))
         return ["auto", *DATE_PATTERNS] if has_dates else ["auto"]
     if column.is_id and not is_certain:
         return []
 
     steps = np.diff(numbers[~np.isnan(numbers)])
-    is_rising = len(steps) > 0 and bool((steps >= 0).mean() > 0.99)
-    low, high = np.nanquantile(numbers, [0.01, 0.99])
+    is_rising = len(steps) > 0 and bool((steps >= 0).mean() > _RISING_SHARE)
+    low, high = np.nanquantile(numbers, _RANGE_QUANTILES)
     is_named = is_certain or column.name_has_any_word(_TIMES)
     if not is_named and not _looks_like_unix_time(column, low, high, is_rising=is_rising):
         return []
@@ -203,13 +226,13 @@ def _looks_like_unix_time(
     column: ColumnProfile, low: float, high: float, *, is_rising: bool
 ) -> bool:
     """Return whether numbers from `low` to `high` are large and close together, as times since 1970 are."""
-    if not (low > 1e8 and high < 1.5 * low):
+    if not (low > _SECONDS_IN_1973 and high < _LATEST_TO_EARLIEST * low):
         return False
     if is_rising:
         return True
 
     # Unsorted numbers of nine digits are more often account numbers than times before 2001.
     has_real_name = re.search(r"[^\W\d_]{2}", column.name)  # unlike c3
-    if high < 1e9 and has_real_name:
+    if high < _SECONDS_IN_2001 and has_real_name:
         return False
-    return len(column.values) > 20
+    return len(column.values) > _MOST_CODES

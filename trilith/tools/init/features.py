@@ -41,6 +41,27 @@ _HUGE = 2**46  # a numeric input is clipped near this size
 # Ends the reason for a kind that the data does not decide.
 _GUESS_SUFFIX = "; a guess, which --kind overrides"
 
+# Lists of floats are vectors if this share of them has the full size. The others may be damaged.
+_FULL_VECTOR_SHARE = 0.9
+# The least share of distinct values in a row ID. IDs that recur in a large file may hardly repeat in a sample of it.
+_ROW_ID_SHARE = 0.95
+_SAMPLED_ROW_ID_SHARE = 0.998
+# Integers identify rows if nearly all steps go in one direction, their range has hardly any gaps, or they are too large
+# for amounts.
+_SORTED_TREND = 0.9
+_CONSECUTIVE_RANGE_PER_VALUE = 1.01
+_HUGE_ID = 1e12
+# The first values of a column suffice to recognize leading zeros and prose.
+_PROBED_VALUES = 1_000
+# The names of categories have fewer words than prose, and fewer of them are distinct.
+_PROSE_WORDS = 3
+_PROSE_DISTINCT_SHARE = 0.2
+# A long tail ends this many interquartile ranges above the median.
+_TAIL_RANGES = 8
+# Small numbers need no compression even with such a tail, and huge numbers always need it.
+_SMALL_NUMBER = 20
+_HUGE_NUMBER = 1e9
+
 
 @dataclass(frozen=True, slots=True)
 class Feature:
@@ -74,7 +95,7 @@ def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     if is_list(kind):
         sizes = np.diff(as_lists(to_simplest_type(column)).offsets)
         size = int(sizes.max(initial=1))
-        have_one_size = (sizes == size).sum() >= 0.9 * (sizes > 0).sum()
+        have_one_size = (sizes == size).sum() >= _FULL_VECTOR_SHARE * (sizes > 0).sum()
         if pt.is_floating(kind.value_type) and have_one_size:
             return {"kind": "vector", "size": size}, True
         return {"kind": "multi_valued"}, True
@@ -120,8 +141,7 @@ def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedC
 def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
     """Return whether nearly every record has its own value, which is neither a quantity nor a text."""
     count = int(column.present.sum())
-    # IDs that recur in a large file may hardly repeat in a sample of it.
-    distinct_share = 0.95 if is_complete else 0.998
+    distinct_share = _ROW_ID_SHARE if is_complete else _SAMPLED_ROW_ID_SHARE
     recurs = len(column.values) < distinct_share * count
     if recurs or count < _FEWEST_ROW_IDS or column.has_name_in(USER_WORDS | ITEM_WORDS):
         return False
@@ -132,9 +152,9 @@ def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
 
     numbers = column.amounts[~np.isnan(column.amounts)]
     are_integers = (numbers % 1 == 0).all()
-    are_sorted = abs(np.sign(np.diff(numbers)).mean()) > 0.9
-    are_consecutive = np.ptp(numbers) < 1.01 * count
-    are_huge = np.median(numbers) > 1e12
+    are_sorted = abs(np.sign(np.diff(numbers)).mean()) > _SORTED_TREND
+    are_consecutive = np.ptp(numbers) < _CONSECUTIVE_RANGE_PER_VALUE * count
+    are_huge = np.median(numbers) > _HUGE_ID
     return bool(are_integers and (are_sorted or are_consecutive or are_huge))
 
 
@@ -258,7 +278,7 @@ def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
 def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | None:
     distinct = f"{len(column.values):,} values"
     typed, is_decided = kind_from_type(column.column)
-    has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:1_000]))
+    has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:_PROBED_VALUES]))
     if not is_decided and (column.is_id or has_leading_zeros):
         return _KindChoice("categorical", f"IDs, {distinct}")
 
@@ -293,13 +313,15 @@ def has_fractions(column: ColumnProfile) -> bool:
 
 def _is_prose(column: ColumnProfile) -> bool:
     """Return whether the values have several words, and repeat less than the names of categories do."""
-    words = np.mean([len(value.split()) for value in column.values[:1_000]])
-    return bool(words >= 3 and len(column.values) > 0.2 * column.present.sum())
+    words = np.mean([len(value.split()) for value in column.values[:_PROBED_VALUES]])
+    return bool(
+        words >= _PROSE_WORDS and len(column.values) > _PROSE_DISTINCT_SHARE * column.present.sum()
+    )
 
 
 def _is_skewed(numbers: F64) -> bool:
     """Return whether the numbers are huge, or have a tail of many interquartile ranges."""
     low, median, high = np.quantile(numbers, [0.25, 0.5, 0.75])
     largest = np.abs(numbers).max()
-    has_long_tail = largest > 20 and numbers.max() - median > 8 * (high - low)
-    return bool(largest > 1e9 or has_long_tail)
+    has_long_tail = largest > _SMALL_NUMBER and numbers.max() - median > _TAIL_RANGES * (high - low)
+    return bool(largest > _HUGE_NUMBER or has_long_tail)

@@ -23,6 +23,17 @@ _SMALL = 512
 # The cap on one value's jump in frequency, so that a single spike, as at 0, does not decide.
 _LARGEST_JUMP = 30
 
+# Integers are far apart if the largest is this many times their count. A few values can be so by chance, and must be
+# larger.
+_SPARSE_RANGE_PER_VALUE = 50
+_FEW_VALUES = 20
+# Two values fit any order.
+_FEWEST_ORDERED_VALUES = 3
+# Fisher's z = atanh(r) * sqrt(n - 3) needs n > 3, inputs that vary, and |r| < 1.
+_FEWEST_PAIRS = 4
+_LEAST_DEVIATION = 1e-9
+_LARGEST_CORRELATION = 0.999
+
 
 def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> list[str]:
     """Return "categorical", "numeric" or both. NaN is a missing number or label.
@@ -68,7 +79,7 @@ def _are_hashes(values: F64) -> bool:
     sizes = np.sort(np.abs(values))
     count = len(sizes)
     largest = sizes[-1]
-    are_far_apart = largest >= (EXACT if count < 20 else 50 * count)
+    are_far_apart = largest >= (EXACT if count < _FEW_VALUES else _SPARSE_RANGE_PER_VALUE * count)
     are_round = not (sizes % 10).any()
     if are_round or not are_far_apart:
         return False
@@ -81,7 +92,7 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
     """Return whether the labels follow the order of the values, and whether single values add to that."""
     known = np.isfinite(numbers + labels)
     _, codes, counts = np.unique(numbers[known], return_inverse=True, return_counts=True)
-    if len(counts) < 3:
+    if len(counts) < _FEWEST_ORDERED_VALUES:
         return False, False
     residuals = rank_labels(labels[known])
     residuals = residuals - residuals.mean()
@@ -103,6 +114,9 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
 
 def _z_score(first: F64, second: F64) -> float:
     """Return by how many standard deviations a correlation exceeds 0, using Fisher's transformation."""
-    if len(first) < 4 or min(first.std(), second.std()) < 1e-9:
+    if len(first) < _FEWEST_PAIRS or min(first.std(), second.std()) < _LEAST_DEVIATION:
         return 0.0
-    return float(np.arctanh(0.999 * np.corrcoef(first, second)[0, 1]) * np.sqrt(len(first) - 3))
+    return float(
+        np.arctanh(_LARGEST_CORRELATION * np.corrcoef(first, second)[0, 1])
+        * np.sqrt(len(first) - 3)
+    )

@@ -28,6 +28,13 @@ _NAME_CHARS = 300
 # These codes may identify a variant or an edition instead of the product.
 _VARIANT_CODES = ("sku", "isbn", "asin")
 
+# The first values of a column suffice to tell names from longer texts.
+_PROBED_VALUES = 200
+# Some items share a name, so names can serve as IDs if more than this share of them are distinct.
+_DISTINCT_NAME_SHARE = 0.8
+# A grouped column changes once per value. The margin allows for a few stray records.
+_GROUPED_CHANGES_PER_VALUE = 1.1
+
 
 class _IdRank(IntEnum):
     """The evidence that a column identifies the items, from the strongest to the weakest."""
@@ -81,14 +88,14 @@ def _id_rank(column: ColumnProfile) -> _IdRank | None:
 def _name_rank(column: ColumnProfile, *, names_item: bool) -> _IdRank | None:
     """Rank a column of names or links, which can serve as IDs."""
     last_word = column.english_words[-1]
-    is_long = max(map(len, column.values[:200])) >= _NAME_CHARS
+    is_long = max(map(len, column.values[:_PROBED_VALUES])) >= _NAME_CHARS
     is_text = is_long or last_word in ("description", "content")
     if names_item and is_distinct(column) and not is_text:
         return _IdRank.DISTINCT_ITEM_NAME
 
     _, likely_words = ROLES["item"]
     may_name_item = last_word == "name" or best_column_by_name([column], [likely_words]) is not None
-    is_mostly_distinct = len(column.values) > 0.8 * len(column.codes)
+    is_mostly_distinct = len(column.values) > _DISTINCT_NAME_SHARE * len(column.codes)
     if may_name_item and is_mostly_distinct and last_word != "url":
         return _IdRank.MOSTLY_DISTINCT_NAME
 
@@ -106,7 +113,7 @@ def is_distinct(column: ColumnProfile) -> bool:
 def is_grouped(column: ColumnProfile) -> bool:
     """Return whether equal values are mostly adjacent, so that the column changes about once per value."""
     changes = np.count_nonzero(np.diff(column.codes[column.present]))
-    return bool(changes < 1.1 * len(column.values))
+    return bool(changes < _GROUPED_CHANGES_PER_VALUE * len(column.values))
 
 
 def varies_within_items(column: ColumnProfile, item: ColumnProfile) -> bool:

@@ -34,11 +34,18 @@ _ORDER = (
 _COMMENT_AT = 48
 _WIDTH = 110
 
+# The job's name also names its store's folder, so a long file name is shortened.
+_NAME_CHARS = 60
+# Fewer numbered features are easier to read one by one than as a range.
+_SHORTEST_RANGE = 3
+
 
 def job_name(data: str, folder: Path, *, online: bool) -> str:
     """Derive a job name from the path of its data. The name has no store in `folder` yet."""
     parts = [part.partition(".")[0] for part in PurePosixPath(redact_url(data)).parts]
-    words = (re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-")[:60] for part in reversed(parts))
+    words = (
+        re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-")[:_NAME_CHARS] for part in reversed(parts)
+    )
     stem = next(filter(None, words), "model") + ("-online" if online else "")
     names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
     return next(name for name in names if not (folder / store_path(name)).exists())
@@ -115,7 +122,7 @@ def group_numbered_features(features: Sequence[Feature]) -> Iterator[Feature]:
 
     for _, group in groupby(enumerate(features), run_key):
         run = [feature for _, feature in group]
-        if len(run) < 3:
+        if len(run) < _SHORTEST_RANGE:
             yield from run
             continue
         stem, first = re.split(r"([1-9]\d*|0)$", run[0].entry["name"])[:2]

@@ -41,6 +41,16 @@ _NEARLY_ALL = 0.98
 # If more than this share of a label is empty, an empty value may mean a negative.
 _OFTEN_EMPTY = 0.05
 
+# Ratings have five stars or ten points, and count as positive from four fifths of their scale.
+_MOST_STARS = 5
+_MOST_POINTS = 10
+_POSITIVE_POINTS = 8
+_POSITIVE_STARS = 4
+# Values above 1 are errors in a binary label if there are at most this many for each 1. More of them indicate counts.
+_STRAY_VALUES_PER_POSITIVE = 0.05
+# This share of the clicked items must be in their slates. The margin allows for incomplete logging.
+_SHOWN_SHARE = 0.9
+
 
 @dataclass(frozen=True, slots=True)
 class Label:
@@ -212,7 +222,7 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
         return _Rule("two values, of which the larger is positive", positive_if=f"> {lowest:.15g}")
 
     if is_rating:
-        threshold = 8 if highest > 5 else 4  # of ten points or five stars
+        threshold = _POSITIVE_POINTS if highest > _MOST_STARS else _POSITIVE_STARS
         if not lowest < threshold <= highest:
             threshold = highest
         return _Rule(f"ratings from {lowest:g} to {highest:g}", positive_if=f">= {threshold:g}")
@@ -229,15 +239,15 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
 def _is_rating(column: ColumnProfile, sorted_values: F64) -> bool:
     lowest = sorted_values[0]
     highest = sorted_values[-1]
-    fits_scale = len(sorted_values) <= _MOST_CLASSES and lowest >= 0 and highest <= 10
-    has_usual_ends = lowest > 0 and highest in (5, 10)
+    fits_scale = len(sorted_values) <= _MOST_CLASSES and lowest >= 0 and highest <= _MOST_POINTS
+    has_usual_ends = lowest > 0 and highest in (_MOST_STARS, _MOST_POINTS)
     return bool(fits_scale and (has_usual_ends or column.name_has_any_word(RATINGS)))
 
 
 def _is_binary(values: F64, counts: I64) -> bool:
     """Return whether nearly all numbers are 0 and 1, or -1 and 1, and are not counts of a rare event."""
     covered = max(counts[np.isin(values, (negative, 1))].sum() for negative in (0, -1))
-    are_counts = counts[values > 1].sum() > 0.05 * counts[values == 1].sum()
+    are_counts = counts[values > 1].sum() > _STRAY_VALUES_PER_POSITIVE * counts[values == 1].sum()
     return bool(covered >= _NEARLY_ALL * counts.sum() and not are_counts)
 
 
@@ -311,7 +321,7 @@ def _all_entries(column: ColumnProfile) -> list[str]:
 def _is_mostly_among(clicked: ColumnProfile, shown: ColumnProfile) -> bool:
     records = zip(clicked.lists, shown.lists, strict=True)
     was_shown = [item in slate for clicks, slate in records for item in clicks]
-    return sum(was_shown) >= 0.9 * len(was_shown)
+    return sum(was_shown) >= _SHOWN_SHARE * len(was_shown)
 
 
 def has_labeled_items(column: ColumnProfile) -> bool:

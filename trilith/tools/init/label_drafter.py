@@ -38,6 +38,9 @@ _NO_OWNER = "its length varies; it may be the `weights` of a list"
 # Hidden layers need about this many examples to beat a simpler model.
 _ENOUGH_FOR_LAYERS = 5_000
 
+# A time that follows the event in more than this share of the records is unknown at serving time.
+_LATER_SHARE = 0.9
+
 
 class LabelDrafter(Drafter):
     """Infers the event time, weight, features and model that go with a label."""
@@ -252,7 +255,9 @@ class LabelDrafter(Drafter):
 
         times = self._times.get(name)
         if times is not None and len(column.values) > 1:
-            follows_event = time is not None and (times.us > time.us)[times.us >= 0].mean() > 0.9
+            follows_event = (
+                time is not None and (times.us > time.us)[times.us >= 0].mean() > _LATER_SHARE
+            )
             if follows_event:
                 return ExcludedColumn(name, Exclusion.LEAK, "it is a time after the event")
             return ExcludedColumn(name, Exclusion.TIME, "it is a time, but not the event time")

@@ -38,6 +38,14 @@ _RATING_AUC = 0.8
 _ANY_NAME_AUC = 0.9
 _OTHER_OUTCOME = Leak("it is another outcome of the same event", is_certain=True)
 
+# Groups are single choices if nearly all have at most one positive, and the z-score rules out that positives are just
+# rare.
+_SINGLE_CHOICE_SHARE = 0.9
+_SINGLE_CHOICE_Z_SCORE = -6
+# A column derives from the label if the label explains it, or it repeats the clicks, in all but a few noisy records.
+_DERIVED_SHARE = 0.98
+_REPEATED_CLICK_SHARE = 0.95
+
 
 def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     """Return how a column may leak the label, or None if it seems to be known at request time."""
@@ -98,7 +106,10 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
 
     # With one choice each, the groups' means vary far less than by chance, so the z-score is very negative.
     is_single = np.bincount(groups, labels) <= 1
-    return bool(is_single.mean() > 0.9 and effect_size(groups, labels)[1] < -6)
+    return bool(
+        is_single.mean() > _SINGLE_CHOICE_SHARE
+        and effect_size(groups, labels)[1] < _SINGLE_CHOICE_Z_SCORE
+    )
 
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:
@@ -136,7 +147,8 @@ def _is_derived_from_label(column: ColumnProfile, raw: ColumnProfile) -> bool:
     # Test whether the raw label predicts when the column has its most common value.
     is_common = (column.codes == column.counts.argmax())[raw.present]
     codes = sorted_codes(_values(raw)[raw.present])
-    return explained_share(codes, is_common * 1.0, is_ordered=raw.numbers is not None) >= 0.98
+    explained = explained_share(codes, is_common * 1.0, is_ordered=raw.numbers is not None)
+    return explained >= _DERIVED_SHARE
 
 
 def _detect_slate_leak(column: ColumnProfile, label: Label) -> Leak | None:
@@ -145,7 +157,8 @@ def _detect_slate_leak(column: ColumnProfile, label: Label) -> Leak | None:
         return None
     pairs = list(zip(column.lists, label.column.lists, strict=True))
     clicked = [(values, items) for values, items in pairs if items]
-    if sum(values[:1] == items[:1] for values, items in clicked) > 0.95 * len(clicked):
+    repeats = sum(values[:1] == items[:1] for values, items in clicked)
+    if repeats > _REPEATED_CLICK_SHARE * len(clicked):
         return Leak("it repeats the clicked items", is_certain=True)
 
     has_clicks = np.array([bool(items) for _, items in pairs], np.float64)

@@ -24,6 +24,18 @@ LISTS = ("multi_valued", "sequence", "vector")
 # A sequence gets the setting `last` if its lists are longer than this.
 _USUAL_LENGTH = 100
 
+# Integers with fewer digits than this occur in unrelated columns by chance.
+_DISTINCTIVE_DIGITS = 7
+# A list shares IDs with a column if they have more than this number, and this share of the list's IDs, in common.
+_CHANCE_MATCHES = 2
+_SHARED_ID_SHARE = 0.1
+# Two columns have the same range if they overlap almost fully. Short ranges, such as hours, do so without being
+# related.
+_SHORT_RANGE = 24
+_SAME_RANGE_OVERLAP = 0.9
+# The first lists of two columns suffice to compare their entries.
+_PROBED_LISTS = 500
+
 
 def infer_sequences(
     features: list[Feature],
@@ -105,15 +117,15 @@ def _feature_with_ids(
     words = {word for word in column.words if word != "id" and not word.isdecimal()}
     related_words = words | ITEM_WORDS if words & HISTORIES else words
     # Small integers coincide by chance, so they also need a related name or the same range.
-    are_small = all(value.isdecimal() and len(value) < 7 for value in listed)
+    are_small = all(value.isdecimal() and len(value) < _DISTINCTIVE_DIGITS for value in listed)
 
     scores = {}
     for name, values in ids.items():
         shared = len(listed & values)
         overlap = shared / max(1, len(listed), len(values))
-        shares_ids = shared > max(2, 0.1 * len(listed))
+        shares_ids = shared > max(_CHANCE_MATCHES, _SHARED_ID_SHARE * len(listed))
         has_related_name = not related_words.isdisjoint(name_words(name))
-        has_same_range = shared > 24 and overlap > 0.9
+        has_same_range = shared > _SHORT_RANGE and overlap > _SAME_RANGE_OVERLAP
         if shares_ids and (has_related_name or has_same_range or not are_small):
             scores[name] = (len(words.intersection(name_words(name))), overlap, name)
     return max(scores, key=lambda name: scores[name], default=None)
@@ -127,7 +139,9 @@ def _holds_weights(column: ColumnProfile, ids: ColumnProfile, *, is_given: bool)
     if has_fractions(ids) or ids.name_has_any_word(_WEIGHTS) or ":" in "".join(column.entries):
         return False
 
-    pairs = [*zip(chain(*ids.lists[:500]), chain(*column.lists[:500]), strict=True)]
+    pairs = [
+        *zip(chain(*ids.lists[:_PROBED_LISTS]), chain(*column.lists[:_PROBED_LISTS]), strict=True)
+    ]
     is_named = column.name_has_any_word(_WEIGHTS)
     # Lists of one length line up by chance, unless their padding does too.
     lengths_vary = len({len(row) for row in ids.lists if row}) > 1

@@ -39,6 +39,9 @@ _PRIOR_ROWS = 10
 _DEVIATIONS = 4
 _LARGEST_TERMS = 14
 
+# A pair is not worth crossing if each feature alone lacks less than this share of the pair's entropy.
+_REDUNDANT_ENTROPY_SHARE = 0.1
+
 
 def select_feature_crosses(
     entries: Sequence[Mapping[str, Any]], column_of: Callable[[str], Any], labels: F64 | None
@@ -139,7 +142,10 @@ def _best_feature_crosses(
     def are_redundant(first: str, second: str) -> bool:
         """Return whether each feature alone has nearly all the information of the pair."""
         joint = _entropy(_cross_groups(groups, (first, second)))
-        return all(abs(entropies[name] - joint) < 0.1 * joint for name in (first, second))
+        return all(
+            abs(entropies[name] - joint) < _REDUNDANT_ENTROPY_SHARE * joint
+            for name in (first, second)
+        )
 
     # Fill the remaining places, because most sparse pairs show their gain only in more rows.
     unsampled = [name for name in names if name not in groups]  # such as the hour

@@ -50,6 +50,17 @@ _RETURNS = 0.03
 _CONSISTENT = 0.7
 _CONSISTENT_DATE = 0.99
 
+# Without a fitting name, a column holds event types only if more than this share of its records have a known type.
+_KNOWN_EVENT_SHARE = 0.8
+# Only this many strings of a numeric column become markers of missing values, so that the job file stays short.
+_MOST_MISSING_MARKERS = 20
+# Fewer pairs of records of one item cannot show whether a column is constant for each item.
+_FEWEST_ITEM_PAIRS = 10
+# A category with more values per item than this groups hardly any items, so it adds nothing to the item's ID.
+_UNIQUE_SHARE = 0.9
+# Prices change over time, so the item need explain only this share of their variance.
+_ITEM_PRICE_SHARE = 0.5
+
 
 class RecommenderDrafter(Drafter):
     """Drafts a job of the model kind `recommender`."""
@@ -327,7 +338,7 @@ class RecommenderDrafter(Drafter):
         ]
         # Events without an item, such as logins, are skipped whatever their type.
         is_known = np.array(known)[column.codes[column.present & item.present]]
-        return any(known) if is_named else bool(is_known.sum() > 0.8 * len(is_known))
+        return any(known) if is_named else bool(is_known.sum() > _KNOWN_EVENT_SHARE * len(is_known))
 
     def _infer_event_weights(self, event: ColumnProfile, user: ColumnProfile) -> dict[str, float]:
         overrides = self._options.weights
@@ -397,7 +408,7 @@ class RecommenderDrafter(Drafter):
                 if is_log and "date_format" not in entry:
                     # Otherwise, a price such as "on request" would make the whole event invalid.
                     numbers = parse_numbers(pa.array(column.values, pa.string())).values
-                    unparsed = np.flatnonzero(np.isnan(numbers))[:20]
+                    unparsed = np.flatnonzero(np.isnan(numbers))[:_MOST_MISSING_MARKERS]
                     missing_markers.update(column.values[code] for code in unparsed)
 
         self._set_missing(missing_markers | self._placeholders)
@@ -453,7 +464,7 @@ class RecommenderDrafter(Drafter):
 
         is_only_in_item_updates = (visitors[scalars.present] < 0).all()
         # If items hardly recur, only the name can tell.
-        is_named_group = column.has_name_in(GROUPS) and pairs < 10
+        is_named_group = column.has_name_in(GROUPS) and pairs < _FEWEST_ITEM_PAIRS
         describes_item = (
             is_only_in_item_updates
             or is_named_group
@@ -469,7 +480,7 @@ class RecommenderDrafter(Drafter):
                 reason += f", and {problem}"
             return ExcludedColumn(name, Exclusion.NOT_OF_ITEM, reason)
 
-        is_unique = len(column.values) > 0.9 * len(np.unique(item.codes[column.present]))
+        is_unique = len(column.values) > _UNIQUE_SHARE * len(np.unique(item.codes[column.present]))
         if is_unique and infer_attribute(column, None).entry["kind"] == "categorical":
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None
@@ -485,7 +496,7 @@ def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
     if "price" not in column.words or column.numbers is None:
         return False
     ranks = normalized_ranks(column.numbers[column.present])
-    return effect_size(item.codes[column.present], ranks)[0] > 0.5
+    return effect_size(item.codes[column.present], ranks)[0] > _ITEM_PRICE_SHARE
 
 
 def _per_item_consistency(

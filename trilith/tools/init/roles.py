@@ -47,6 +47,9 @@ _NAME_ENDINGS = word_set("name title description url session")
 _QUALIFIERS = word_set("unique hashed external internal global ref")
 _TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
 
+# The first values of a column suffice to recognize times of day.
+_PROBED_VALUES = 20
+
 
 def id_feature(column: ColumnProfile, role: str) -> Feature:
     entry = infer_feature(column, kind="categorical").entry
@@ -59,7 +62,7 @@ def may_be_id(column: ColumnProfile) -> bool:
     if column.is_typed_list or column.is_nested or len(column.values) < 2:
         return False
     if column.numbers is None:
-        return not all(map(_TIME_OF_DAY.fullmatch, column.values[:20]))
+        return not all(map(_TIME_OF_DAY.fullmatch, column.values[:_PROBED_VALUES]))
     return not (np.nan_to_num(column.numbers) % 1).any()
 
 

@@ -50,6 +50,17 @@ _CELLS = re.compile(r"(?m)^(?=.*:\d*\.)[-+\d.]+(:[\d.]+|(,\d+)*)([ \t,])(\w+:[-\
 # Vowpal Wabbit has a label, a weight and a tag, and then features after a bar, with or without a namespace.
 _VW = re.compile(r"(?m)^(-?\d[\d.:]* )+('\S+ ?|\w+(?=\|.* \w+:))?\|(\w\S* +[^\s|]| \S+ [^|\n]+$)")
 
+# A numeric column may have a few invalid values.
+_INVALID_NUMBER_SHARE = 0.01
+# The first bytes of a file suffice to recognize UTF-16.
+_ENCODING_PROBE_BYTES = 200
+# Criteo's files start with a label and 13 numbers.
+_CRITEO_NUMBERS = 14
+# A file of ratings has at most ten points, in half steps, and may have Unix times.
+_HIGHEST_RATING = 10
+_RATING_STEP = 0.5
+_SECONDS_IN_1973 = 1e8
+
 
 class Inferred(NamedTuple):
     """A file's `source` settings, its column names, and messages for the user."""
@@ -200,7 +211,7 @@ def _normalize_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.Rec
 
 def _is_numeric(column: Column) -> bool:
     failed = parse_numbers(column).unreadable
-    return failed is None or bool(failed.mean() < 0.01)
+    return failed is None or bool(failed.mean() < _INVALID_NUMBER_SHARE)
 
 
 def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
@@ -211,7 +222,7 @@ def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
     data = b"".join(blocks)
 
     # In UTF-16, every other byte of an ASCII text is zero.
-    has_many_zeros = data[:200].count(0) > len(data[:200]) / 3
+    has_many_zeros = data[:_ENCODING_PROBE_BYTES].count(0) > len(data[:_ENCODING_PROBE_BYTES]) / 3
     if encoding is None and has_many_zeros:
         return _read_first_lines(file, "utf-16-le" if data[0] else "utf-16-be")
 
@@ -338,14 +349,17 @@ def _default_column_names(rows: Sequence[Sequence[str]]) -> list[str]:
     # Criteo has a label, 13 numbers and then hexadecimal IDs.
     if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:
         is_number = [column.unreadable is None or not column.unreadable.any() for column in numbers]
-        if all(is_number[:14]) and not any(is_number[14:16]):
+        continues_with_ids = not any(is_number[_CRITEO_NUMBERS : _CRITEO_NUMBERS + 2])
+        if all(is_number[:_CRITEO_NUMBERS]) and continues_with_ids:
             return list(CRITEO_COLUMNS)
 
     if width in (3, 4):
         ratings = numbers[2].values
-        is_rating = ((ratings >= 0) & (ratings <= 10) & (ratings % 0.5 == 0)).all()
+        is_rating = (
+            (ratings >= 0) & (ratings <= _HIGHEST_RATING) & (ratings % _RATING_STEP == 0)
+        ).all()
         has_flag = any(set(column.values) == {0, 1} for column in numbers)
-        has_time_or_nothing = width == 3 or (numbers[3].values > 1e8).all()
+        has_time_or_nothing = width == 3 or (numbers[3].values > _SECONDS_IN_1973).all()
         if is_rating and not has_flag and has_time_or_nothing:
             return list(_RATINGS[:width])
     return [f"c{index + 1}" for index in range(width)]

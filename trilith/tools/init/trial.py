@@ -53,6 +53,9 @@ _SUSPICIOUS_LOSS = 0.2
 # The speed of a job is reported from this many IDs and numbers per example.
 _WIDE = 500
 
+# A feature identifies rows if more than this share of its IDs are distinct. The margin allows for duplicate records.
+_ROW_ID_SHARE = 0.99
+
 
 class Trial(NamedTuple):
     """The result of a trial in one sentence, and all warnings about the job."""
@@ -127,7 +130,7 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
         if isinstance(feature, FidFeature):
             fids = feature.extract(rows, {}).fids
             fids = fids[~is_missing(fids)]
-            if len(pa.array(fids).unique()) > max(0.99 * len(fids), _FEWEST_EXAMPLES):
+            if len(pa.array(fids).unique()) > max(_ROW_ID_SHARE * len(fids), _FEWEST_EXAMPLES):
                 row_id_flags.append(flag)
         elif isinstance(feature, Numeric | Vector):
             feature.extract(rows)
