@@ -39,7 +39,7 @@ _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOT
 class PartitionReadState:
     """The read state of one open Kafka partition.
 
-    next: The offset after the last queued message. heard_s: The listening time at the last response.
+    next: The offset after the last queued message. heard_s: The stopwatch time of the last response.
     is_at_end: All messages up to `end` were fetched. is_gone: The next message does not exist.
     is_paused: The queue is full. is_replaced: The partition was closed or reopened.
     fault: The broker's last response, if it was an error. thread: The thread that last took messages.
@@ -88,6 +88,8 @@ class TopicConsumer:
         self._lock = threading.Lock()
         self._partition_reads: dict[int, PartitionReadState] = {}
         self._fatal_error: str | None = None
+        # The time of the last "all brokers down" report that was followed by a message.
+        self._outdated_down_s: float | None = None
 
     def open(self, partition: int, offset: int) -> PartitionReadState:
         """Start reading a partition at an offset, replacing any earlier reader of it."""
@@ -172,10 +174,9 @@ class TopicConsumer:
     def is_down(self, responded_s: float) -> bool:
         """Return whether all brokers seem down. `responded_s` is when another client last got a response."""
         down_s = self._errors.down_s
-        heard_s = max(
-            (state.heard_s for state in list(self._partition_reads.values())), default=responded_s
-        )
-        return down_s is not None and down_s > max(heard_s, responded_s)
+        if down_s is None or down_s == self._outdated_down_s:
+            return False
+        return down_s > responded_s
 
     def wait(self, timeout_s: float) -> None:
         """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
@@ -229,19 +230,25 @@ class TopicConsumer:
                 self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
+        # A report that arrives during this fetch may be newer than the fetched messages, so it stays valid.
+        earlier_down_s = self._errors.down_s
         try:
             if timeout_s > 0:
                 first = self._consumer.poll(timeout_s)
                 if first is not None:
-                    self._dispatch_messages([first])
-            self._dispatch_messages(self._consumer.consume(_AT_ONCE, 0.0))
+                    self._dispatch_messages([first], earlier_down_s)
+            self._dispatch_messages(self._consumer.consume(_AT_ONCE, 0.0), earlier_down_s)
         except self._kafka.KafkaException as error:
             # The client raises only fatal errors.
             self._fatal_error = (
                 f"the Kafka client failed fatally: {error.args[0].str()}; restart the job"
             )
 
-    def _dispatch_messages(self, messages: Sequence[Message]) -> None:
+    def _dispatch_messages(self, messages: Sequence[Message], earlier_down_s: float | None) -> None:
+        """Queue messages by partition. A message ends the outage that was reported at `earlier_down_s`."""
+        if any(message.error() is None for message in messages):
+            self._outdated_down_s = earlier_down_s
+
         states = self._partition_reads
         for message in messages:
             state = states.get(message.partition())  # type: ignore[arg-type]
