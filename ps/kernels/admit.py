@@ -41,10 +41,12 @@ def poisson_admits(
     salt: Distinguishes occurrences of the same ID. Derive it from the stream position.
     """
     bits = mix64(mix64(mix64(seed + _GOLDEN) ^ fid) + (salt + np.uint64(1)) * _GOLDEN)
-    drawn = np.float64(np.int64(bits >> _SHIFT_11)) * 2.0**-53
+
+    # The top 53 bits give a uniform float in [0, 1).
+    uniform = np.float64(np.int64(bits >> _SHIFT_11)) * 2.0**-53
     if count == 1:
-        return bool(drawn < probability)
-    return bool(drawn < -math.expm1(np.float64(count) * math.log1p(-probability)))
+        return bool(uniform < probability)
+    return bool(uniform < -math.expm1(np.float64(count) * math.log1p(-probability)))
 
 
 @inlined

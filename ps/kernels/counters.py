@@ -11,11 +11,15 @@ shards as floats, so no word may look like NaN or a huge float. The words hold:
 - the order of the last action within its tick (ps.state.event_order)
 
 In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
-30-bit parts, lowest first (ps.state.counters.encode_parts). The sum is a signed 120-bit integer in units of
+30-bit parts, lowest first (ps.state.counters.encode_count_and_sum). The sum is a signed 120-bit integer in units of
 2^-40, enough for six billion values of 1e14.
 
 Events older than two panes of the longest (last) window are dropped. The contents of a row do not depend on
 the order of its events, so rows from different workers can be added.
+
+A row starts at words[at]. With pane 0 as the current pane and 1 as the previous one, a count is at words[at
++ counts_at + 2 * (window * pairs + outcome) + pane]. The last item acted on is called the mark, and an
+action is outcome 1. `panes` (int64[windows]) holds the length of each window's panes in ticks.
 """
 
 from __future__ import annotations
@@ -35,7 +39,10 @@ from trilith.ps.kernels.event_order import (
 from trilith.ps.kernels.intrinsics import load, store
 
 TICK_S = 2
-LAST, FIRST, TIMES = 0, 1, 3
+# The offsets of the ticks in a row.
+LAST = 0  # of the last event
+FIRST = 1  # of the first event in the current pane of the longest window, then in the previous pane
+TIMES = 3  # of the last event of each outcome
 # Later times (after 2061) are clamped to this tick. As a float, a larger one would be too large for a push.
 MOST_TICK = 1_450_000_000
 _NONE = np.uint32(0)
@@ -123,6 +130,8 @@ def advance_windows(words: U32, at: Int, tick: Int, layout: CounterLayout, panes
     store(words, at + LAST, np.uint32(tick))
     if last == 0:
         return
+
+    # After one pane, the current counts become the previous counts. After more, both are cleared.
     for window in range(layout.windows):
         behind = panes_behind(tick, last, panes[window])
         if behind > 0:
@@ -130,6 +139,8 @@ def advance_windows(words: U32, at: Int, tick: Int, layout: CounterLayout, panes
             for i in range(begin, begin + 2 * layout.pairs, 2):
                 store(words, i + 1, load(words, i) if behind == 1 else _NONE)
                 store(words, i, _NONE)
+
+    # Shift the first ticks likewise, and forget the outcomes that have left the longest window.
     longest = panes[layout.windows - 1]
     behind = panes_behind(tick, last, longest)
     if behind > 0:
@@ -153,6 +164,8 @@ def count_outcome(
         if behind <= 1:
             i = at + layout.counts_at + 2 * (window * layout.pairs + outcome) + behind
             store(words, i, np.uint32(min(load(words, i) + _ONE, MOST_COUNT)))
+
+    # Record the event's time, unless it is too old for the longest window.
     behind = panes_behind(last, tick, panes[layout.windows - 1])
     if behind <= 1:
         _record_first_tick(words, at + FIRST + behind, tick)
@@ -187,9 +200,9 @@ def _add_multiword_sums(words: U32, i: Int, more: U32, j: Int, step: Int) -> Non
     for part in range(PARTS):
         if part == COUNT_PARTS:
             carry = np.int64(0)
-        found = carry + np.int64(load(words, i + 2 * part)) + np.int64(load(more, j + step * part))
-        store(words, i + 2 * part, np.uint32(found & _PART))
-        carry = found >> PART_BITS
+        total = carry + np.int64(load(words, i + 2 * part)) + np.int64(load(more, j + step * part))
+        store(words, i + 2 * part, np.uint32(total & _PART))
+        carry = total >> PART_BITS
 
 
 @inlined
@@ -205,9 +218,10 @@ def record_last_action(
     words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: CounterLayout, panes: I64
 ) -> None:
     """Store `mark` as the last item acted on if this action is newest. Call between advance_windows() and count_outcome()."""
-    last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
+    last = np.int64(load(words, at + LAST))
+    last_action_tick = np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
-        if is_later_action(tick, order, before, sort_key_at(words, at + layout.order_at)):
+        if is_later_action(tick, order, last_action_tick, sort_key_at(words, at + layout.order_at)):
             _set_last_acted_item(words, at, mark, order, layout)
 
 
@@ -217,37 +231,45 @@ def record_last_action(
 def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> None:
     """Add the counter rows in `more` to `rows` in place. Both are uint32[n * width]."""
     for at in range(0, rows.shape[0], layout.width):
-        last = np.int64(load(more, at + LAST))
-        if last == 0:
+        added_last = np.int64(load(more, at + LAST))
+        if added_last == 0:
             continue
-        advance_windows(rows, at, last, layout, panes)
-        reached, longest = np.int64(load(rows, at + LAST)), panes[layout.windows - 1]
+
+        advance_windows(rows, at, added_last, layout, panes)
+        merged_last = np.int64(load(rows, at + LAST))
+        longest = panes[layout.windows - 1]
+
+        # Keep the later of the two last actions.
         if layout.outcomes > 1 and layout.order_at > 0:
-            acted = np.int64(load(more, at + TIMES + 1))
-            if acted > 0:
+            action_tick = np.int64(load(more, at + TIMES + 1))
+            if action_tick > 0:
                 order = sort_key_at(more, at + layout.order_at)
                 record_last_action(
-                    rows, at, acted, order, last_acted_item(more, at, layout), layout, panes
+                    rows, at, action_tick, order, last_acted_item(more, at, layout), layout, panes
                 )
+
+        # Keep each outcome's later tick, and each pane's earlier first tick.
         for i in range(at + TIMES, at + TIMES + layout.outcomes):
-            if panes_behind(reached, np.int64(load(more, i)), longest) <= 1:
+            if panes_behind(merged_last, np.int64(load(more, i)), longest) <= 1:
                 store(rows, i, max(load(rows, i), load(more, i)))
-        behind = panes_behind(reached, last, longest)
+        behind = panes_behind(merged_last, added_last, longest)
         for pane in range(2):
             if behind + pane <= 1:
                 _record_first_tick(
                     rows, at + FIRST + behind + pane, np.int64(load(more, at + FIRST + pane))
                 )
+
+        # Add the counts, then the numeric sums. Pane p of `more` is pane p + behind of `rows`.
         for window in range(layout.windows):
-            behind = panes_behind(reached, last, panes[window])
+            behind = panes_behind(merged_last, added_last, panes[window])
             begin = at + layout.counts_at + 2 * window * layout.pairs
             end = begin + 2 * layout.outcomes
             for i in range(begin, end, 2):
                 for pane in range(2):
                     if behind + pane <= 1:
-                        into = i + behind + pane
-                        found = load(rows, into) + load(more, i + pane)
-                        store(rows, into, np.uint32(min(found, MOST_COUNT)))
+                        target = i + behind + pane
+                        total = load(rows, target) + load(more, i + pane)
+                        store(rows, target, np.uint32(min(total, MOST_COUNT)))
             for i in range(end, begin + 2 * layout.pairs, 2 * PARTS):
                 for pane in range(2):
                     if behind + pane <= 1:

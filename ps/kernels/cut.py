@@ -51,29 +51,35 @@ def freeze_changed_rows(t: TableArrays) -> None:
 def gather_snapshot_rows(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
     """Copy up to `budget_rows` more rows of the pending snapshot to the t.out_* arrays, in row order."""
     n_words = (t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS
-    at = t.counters[CUT_AT]
-    waiting = load(t.cut, at * CUT_WIDTH + WAITING)
-    ahead_at, ahead = at, waiting
-    todo = min(budget_rows, t.counters[PENDING])
-    for i in range(-_AHEAD, todo):
-        while ahead == _NONE and ahead_at + 1 < n_words:
-            ahead_at += 1
-            ahead = load(t.cut, ahead_at * CUT_WIDTH + WAITING)
-        if ahead != _NONE:
-            row = ahead_at * _WORD_BITS + lowest_bit(np.int64(ahead))
-            ahead &= ahead - _ONE
+    word = t.counters[CUT_AT]
+    waiting = load(t.cut, word * CUT_WIDTH + WAITING)
+    ahead_word = word
+    ahead_waiting = waiting
+    n_rows = min(budget_rows, t.counters[PENDING])
+
+    # Two cursors walk over the WAITING bits. The first prefetches rows, and the second copies them _AHEAD rows
+    # later. `x &= x - 1` clears the lowest set bit.
+    for i in range(-_AHEAD, n_rows):
+        while ahead_waiting == _NONE and ahead_word + 1 < n_words:
+            ahead_word += 1
+            ahead_waiting = load(t.cut, ahead_word * CUT_WIDTH + WAITING)
+        if ahead_waiting != _NONE:
+            row = ahead_word * _WORD_BITS + lowest_bit(np.int64(ahead_waiting))
+            ahead_waiting &= ahead_waiting - _ONE
             prefetch_line(t.words, row * layout.stride)
             prefetch_tail(t, layout.stride, layout.stride, row)
+
         if i >= 0:
             while waiting == _NONE:
-                at += 1
-                waiting = load(t.cut, at * CUT_WIDTH + WAITING)
-            row = at * _WORD_BITS + lowest_bit(np.int64(waiting))
+                word += 1
+                waiting = load(t.cut, word * CUT_WIDTH + WAITING)
+            row = word * _WORD_BITS + lowest_bit(np.int64(waiting))
             waiting &= waiting - _ONE
-            store(t.cut, at * CUT_WIDTH + WAITING, waiting)
+            store(t.cut, word * CUT_WIDTH + WAITING, waiting)
             copy_row_to_output(t, layout, row, snapshot_position(t, row))
-    t.counters[CUT_AT] = at
-    t.counters[PENDING] -= todo
+
+    t.counters[CUT_AT] = word
+    t.counters[PENDING] -= n_rows
 
 
 @kernel

@@ -97,15 +97,18 @@ def upsert_rows(
 
     fids: uint64[n]. If `state` is empty, as on a replica, the optimizer state is left unchanged.
     mark: Whether to mark the rows as changed in the current sync epoch.
+    mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
     has_state = state.shape[0] > 0
-    made = 0
+    created = 0
+
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
         if group < STAGES - 1:
             continue
+
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
@@ -116,13 +119,13 @@ def upsert_rows(
                 row = find_row(t, layout.stride // 2, fid, bits)
                 if row < 0:
                     row = allocate_row(t, layout, fid, bits)
-                    made += 1
+                    created += 1
             if mark:
                 mark_row_dirty(t, layout, row, epoch)
             _write_row(t, layout, row, i, last_seen_s, weights, state, has_state)
     if mark:
-        grow_index(t, layout.stride // 2, made)
-    return made
+        grow_index(t, layout.stride // 2, created)
+    return created
 
 
 @kernel

@@ -1,4 +1,9 @@
-"""Kernels that store and compare the 60-bit keys that order events within a 2-second time bucket."""
+"""Kernels that store and compare the 60-bit keys that order events within a 2-second time bucket.
+
+From the highest bits down, a key holds the microseconds within the bucket, the rank (the number of the
+stream partition) and a sequence number. It is stored in two words of 30 bits, lowest first. See
+ps.state.event_order.
+"""
 
 from __future__ import annotations
 
@@ -29,5 +34,9 @@ def write_sort_key(words: U32, i: Int, order: Int) -> None:
 
 @inlined
 def last_preceding_key(order: Int) -> Int:
-    """Return the largest sort key of any event that counts as earlier than the event with the key `order`."""
+    """Return the largest sort key of any event that counts as earlier than the event with the key `order`.
+
+    Known events with the same microsecond and rank count as earlier. For rank 0, which a single worker uses,
+    those of all ranks do.
+    """
     return np.int64(order | LAST_SEQUENCE | (_RANK if order & _RANK == 0 else 0))

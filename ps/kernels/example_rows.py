@@ -26,7 +26,7 @@ from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.push import create_row_if_admitted
 from trilith.ps.kernels.rows import is_live, mark_row_dirty
 
-# The number of fids per run, chosen so that their rows are still in the L2 cache when they are updated.
+# The number of fids per chunk, chosen so that their rows are still in the L2 cache when they are updated.
 RUN = 2_048
 # The cache takes 256 KiB, so that it stays in the L2 cache together with the rows that it points to.
 _RECENT_BITS = 15
@@ -56,27 +56,33 @@ def _cache_slot_and_tag(fid: np.uint64) -> tuple[Int, np.uint64]:
 def _probe_row_cache(
     t: TableArrays, stride: Int, fids: U64, recent: U64, rows: I64, listed: I64, sought: U64
 ) -> Int:
-    """Write each feature ID's likely row to `rows`. List the IDs without one, and return their number."""
-    n = np.int64(0)
+    """Write each feature ID's likely row to `rows`. List the IDs without one, and return their number.
+
+    listed, sought: Receive the index in `fids` and the ID of each miss.
+    """
+    n_misses = np.int64(0)
     for begin in range(0, fids.shape[0], _MASK_BITS):
         # Collect the misses in a register, so that no address depends on an earlier comparison.
         misses = np.int64(0)
         for i in range(begin, min(fids.shape[0], begin + _MASK_BITS)):
-            at, tag = _cache_slot_and_tag(load(fids, i))
-            entry = load(recent, at) ^ tag
+            slot, tag = _cache_slot_and_tag(load(fids, i))
+
+            # If the tags are equal, they cancel and leave only the row number.
+            entry = load(recent, slot) ^ tag
             is_miss = entry > _ROW_MASK
             row = np.int64(0) if is_miss else np.int64(entry)
             store(rows, i, row)
             prefetch_line(t.words, row * stride)
             prefetch_tail(t, stride, stride, row)
             misses |= np.int64(is_miss) << (i - begin)
+
         while misses:
             i = begin + lowest_bit(misses)
             misses &= misses - 1
-            store(listed, n, i)
-            store(sought, n, load(fids, i))
-            n += 1
-    return n
+            store(listed, n_misses, i)
+            store(sought, n_misses, load(fids, i))
+            n_misses += 1
+    return n_misses
 
 
 @out_of_line
@@ -91,21 +97,31 @@ def _look_up_rows(
     rows: I64,
 ) -> Int:
     """Look up existing rows and return the number of misses. The second half of `rows` is scratch."""
-    listed, key_stride = rows[rows.shape[0] // 2 :], layout.stride // 2
-    n = _probe_row_cache(t, layout.stride, fids, recent, rows, listed, mixed[RING:])
-    sought, groups = mixed[RING : RING + n], (n + GROUP - 1) // GROUP
+    uncached_indices = rows[rows.shape[0] // 2 :]
+    key_stride = layout.stride // 2
+    n_uncached = _probe_row_cache(
+        t, layout.stride, fids, recent, rows, uncached_indices, mixed[RING:]
+    )
+
+    # Search the index for the IDs that the cache lacks, and cache their rows.
+    uncached_fids = mixed[RING : RING + n_uncached]
+    groups = (n_uncached + GROUP - 1) // GROUP
     for group in range(groups + STAGES - 1):
-        advance(t, layout.stride, layout.stride, sought, group, groups, mixed, found)
+        advance(t, layout.stride, layout.stride, uncached_fids, group, groups, mixed, found)
         begin = (group - STAGES + 1) * GROUP
-        for k in range(max(begin, 0), min(n, begin + GROUP)):
-            row = verified_row(t, key_stride, sought, k, mixed, found)
-            store(rows, load(listed, k), row)
+        for k in range(max(begin, 0), min(n_uncached, begin + GROUP)):
+            row = verified_row(t, key_stride, uncached_fids, k, mixed, found)
+            store(rows, load(uncached_indices, k), row)
             if row >= 0:
-                at, tag = _cache_slot_and_tag(load(sought, k))
-                store(recent, at, tag | np.uint64(row))
-    missing, clock_s = np.int64(0), load(t.counters, CLOCK_S)
+                slot, tag = _cache_slot_and_tag(load(uncached_fids, k))
+                store(recent, slot, tag | np.uint64(row))
+
+    # A cache entry may be stale. Search again if its row has another key, is unused or has expired.
+    missing = np.int64(0)
+    clock_s = load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
-        fid, row = load(fids, i), load(rows, i)
+        fid = load(fids, i)
+        row = load(rows, i)
         if row >= 0 and (
             load(t.keys, row * key_stride) != fid
             # The key field of a row that is not in use holds 0, -1 or a row number.
@@ -145,22 +161,26 @@ def prepare_chunk_rows(
     If creating rows could require eviction, none are created, and each example needs create_missing_rows() first.
     A chunk starts at example `first`, and `ends` (see SlateSteps) keeps it from ending inside a slate.
     """
-    begin, last = load(offsets, first), first + 1
-    while last + 1 < offsets.shape[0] and load(offsets, last + 1) - begin <= RUN:
-        last += 1
+    # Take at least one example, and then as many as fit into RUN IDs.
+    begin = load(offsets, first)
+    chunk_end = first + 1
+    while chunk_end + 1 < offsets.shape[0] and load(offsets, chunk_end + 1) - begin <= RUN:
+        chunk_end += 1
     if ends.shape[0]:
-        last = load(ends, last - 1)
-    own = fids[begin : load(offsets, last)]
-    missing = _look_up_rows(t, layout, policies, own, recent, mixed, found, rows)
+        chunk_end = load(ends, chunk_end - 1)
+
+    chunk_fids = fids[begin : load(offsets, chunk_end)]
+    missing = _look_up_rows(t, layout, policies, chunk_fids, recent, mixed, found, rows)
     if t.counters[LIVE] + missing > capacity_rows:
-        return last, False
+        return chunk_end, False
+
     if missing:
         create_missing_rows(
             t,
             layout,
             policies,
             fids,
-            offsets[first : last + 1],
+            offsets[first : chunk_end + 1],
             now_s,
             salt + np.uint64(first),
             epoch,
@@ -170,7 +190,7 @@ def prepare_chunk_rows(
             t.words[:0],
         )
         grow_index(t, layout.stride // 2, missing)
-    return last, True
+    return chunk_end, True
 
 
 @out_of_line
@@ -207,35 +227,42 @@ def create_missing_rows(
     weights: Receives each row's first weight, or 0 if missing. Pass an empty array if `rows` is up to date and
         all new rows fit. Otherwise pass only one example.
     """
-    key_stride, begin = layout.stride // 2, load(offsets, 0)
-    own = fids[begin : load(offsets, offsets.shape[0] - 1)]
-    evicted, may_evict = t.counters[EVICTED], weights.shape[0] > 0
+    key_stride = layout.stride // 2
+    begin = load(offsets, 0)
+    example_fids = fids[begin : load(offsets, offsets.shape[0] - 1)]
+    evicted_before = t.counters[EVICTED]
+    may_evict = weights.shape[0] > 0
     example = np.int64(0)
-    for i in range(own.shape[0]):
+
+    for i in range(example_fids.shape[0]):
         row = load(rows, i)
         if row >= 0 and not may_evict:
             continue
-        fid = load(own, i)
+
+        fid = load(example_fids, i)
         if row < 0 or load(t.keys, row * key_stride) != fid:
             while load(offsets, example + 1) <= begin + i:
                 example += 1
-            bits, drawn = mix64(fid), salt + np.uint64(example)
+            bits = mix64(fid)
+            example_salt = salt + np.uint64(example)
             row = find_or_expire_row(t, layout, policies, fid, bits, removed)
             if row < 0:
                 row = create_row_if_admitted(
-                    t, layout, policies, fid, bits, 1, now_s, drawn, capacity_rows, removed
+                    t, layout, policies, fid, bits, 1, now_s, example_salt, capacity_rows, removed
                 )
                 if row >= 0:
                     # Mark the new row dirty so that replicas get it even if it is never updated.
                     mark_row_dirty(t, layout, row, epoch)
             store(rows, i, row)
+
         if may_evict:
             at = row * layout.stride + layout.weights_at
             store(weights, i, load(t.words, at) if row >= 0 else np.float32(0))
-    if t.counters[EVICTED] == evicted:
+
+    if t.counters[EVICTED] == evicted_before:
         return False
     # A later fid of the same example may have evicted the row of an earlier fid.
-    for i in range(own.shape[0]):
-        fid = load(own, i)
+    for i in range(example_fids.shape[0]):
+        fid = load(example_fids, i)
         store(rows, i, find_row(t, key_stride, fid, mix64(fid)))
     return True

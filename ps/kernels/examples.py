@@ -3,6 +3,13 @@
 ps.optimizers.Kalman describes the algorithm. A row is [weight | embedding]; logistic regression has no
 embedding. Each row is looked up once for both reading and writing (ps.kernels.example_rows). An example's
 values are copied into scratch columns, so that each step is a flat loop with a fixed summation order.
+
+With the loss's gradient `error` and its `curvature` at the logit, the step of a linear weight is:
+
+    uncertainty = sum(gain * variance * value^2) + the embeddings' share (ps.kernels.factors)
+    damped = error / (1 + curvature * uncertainty)
+    flat = curvature / (1 + curvature * uncertainty)
+    weight -= gain * variance * value * damped
 """
 
 from __future__ import annotations
@@ -45,9 +52,10 @@ _HALF = np.float32(0.5)
 _TINY = np.float32(1e-20)
 # The square of the logistic loss's maximum curvature.
 _SQUARE_OF_A_QUARTER = np.float32(1 / 16)
-# Per-fid columns of an example, stored consecutively in scratch memory.
+# Per-fid columns of an example, stored consecutively in scratch memory. The trace is a decaying sum of
+# a weight's steps, the gain is its field's step-size multiplier, and the prior is its initial variance.
 COLUMNS = 6
-_WEIGHT, _VARIANCE, _TRACE, _VALUE, _GAIN, _FIRST = range(COLUMNS)
+_WEIGHT, _VARIANCE, _TRACE, _VALUE, _GAIN, _PRIOR = range(COLUMNS)
 # The largest relative change of a gain per step, and the bounds of a gain.
 _LARGEST_MOVE = np.float32(0.1)
 _LEAST_GAIN, _LARGEST_GAIN = np.float32(0.05), np.float32(7.5)
@@ -65,6 +73,8 @@ def _number_fields(starts: I64, field_of: I64) -> None:
     length = load(starts, starts.shape[0] - 1) - begin
     for i in range(length):
         store(field_of, i, np.int64(0))
+
+    # Mark the first ID of each field. A running maximum then fills in the other IDs.
     for f in range(starts.shape[0] - 1):
         if load(starts, f) - begin < length:
             store(field_of, load(starts, f) - begin, np.int64(f))
@@ -80,8 +90,11 @@ def _read_rows(
 ) -> None:
     """Copy one example's weights, filter state and gains to the scratch array `columns`."""
     height = columns.shape[0] // COLUMNS
+
+    # Zero the padding, because _step_weights() processes whole SIMD vectors.
     for column in range(_TRACE + 1):
         store_lanes(columns, column * height + rows.shape[0] // LANES * LANES, broadcast(_ZERO))
+
     for i in range(rows.shape[0]):
         row = load(rows, i)
         weight = variance = trace = _ZERO
@@ -101,10 +114,10 @@ def _read_priors(policies: SlotPolicies, fids: U64, columns: F32) -> None:
     """Copy the initial variances of one example's IDs to `columns`. Frozen IDs have no variance."""
     height = columns.shape[0] // COLUMNS
     for i in range(fids.shape[0]):
-        slot = policy_index(policies, load(fids, i)) * HYPER_WIDTH
-        store(columns, _FIRST * height + i, load(policies.hyper, slot + KALMAN_WEIGHT))
-        if slot == policies.frozen * HYPER_WIDTH:
-            for column in (_FIRST, _VARIANCE, _TRACE):
+        hyper_at = policy_index(policies, load(fids, i)) * HYPER_WIDTH
+        store(columns, _PRIOR * height + i, load(policies.hyper, hyper_at + KALMAN_WEIGHT))
+        if hyper_at == policies.frozen * HYPER_WIDTH:
+            for column in (_PRIOR, _VARIANCE, _TRACE):
                 store(columns, column * height + i, _ZERO)
 
 
@@ -112,39 +125,51 @@ def _read_priors(policies: SlotPolicies, fids: U64, columns: F32) -> None:
 def _step_gains(
     gains: F32, slopes: F32, error: np.float32, memory: np.float32, rate: np.float32
 ) -> None:
-    """Raise or lower each field's step-size multiplier, depending on whether recent gradients agree."""
+    """Raise or lower each field's step-size multiplier, depending on whether recent gradients agree.
+
+    slopes: Each field's sum of value * trace. Times `error`, it is positive if recent steps raised this loss.
+    """
     for f in range(slopes.shape[0]):
         slope = load(slopes, f) * error
-        mean = load(gains, 2 * f + 1)
-        mean += memory * (slope * slope - mean)
-        move = rate * slope / np.float32(math.sqrt(mean + _TINY))
+        mean_square = load(gains, 2 * f + 1)
+        mean_square += memory * (slope * slope - mean_square)
+
+        move = rate * slope / np.float32(math.sqrt(mean_square + _TINY))
         move = min(max(move, -_LARGEST_MOVE), _LARGEST_MOVE)
         gain = (load(gains, 2 * f) + _ONE) * (_ONE - move)
         store(gains, 2 * f, min(max(gain, _LEAST_GAIN), _LARGEST_GAIN) - _ONE)
-        store(gains, 2 * f + 1, mean)
+        store(gains, 2 * f + 1, mean_square)
 
 
 @inlined
 def _step_weights(
     hyper: F32, columns: F32, n: Int, damped: np.float32, flat: np.float32, fading: np.float32
 ) -> None:
-    """Apply the Kalman update to the weights and variances of n features in the scratch array `columns`."""
+    """Apply the Kalman update to the weights and variances of n features in the scratch array `columns`.
+
+    damped, flat: The damped gradient and curvature. fading: The curvature that scales forgetting.
+    """
     height = columns.shape[0] // COLUMNS
-    redundancy, forgetting = load(hyper, KALMAN_REDUNDANCY), load(hyper, KALMAN_FORGETTING)
+    redundancy = load(hyper, KALMAN_REDUNDANCY)
+    forgetting = load(hyper, KALMAN_FORGETTING)
     for i in range((n + LANES - 1) // LANES * LANES):
         value = load(columns, _VALUE * height + i)
-        first = load(columns, _FIRST * height + i)
+        prior = load(columns, _PRIOR * height + i)
         variance = load(columns, _VARIANCE * height + i)
-        gained = load(columns, _GAIN * height + i) * variance
-        seen_here = value * value * flat * gained
-        move = gained * value * damped
+
+        scaled_variance = load(columns, _GAIN * height + i) * variance
+        information = value * value * flat * scaled_variance
+        move = scaled_variance * value * damped
         weight = load(columns, _WEIGHT * height + i) - move
-        kept = load(columns, _TRACE * height + i) * max(_ONE - seen_here, _ZERO)
-        added = forgetting * first * first * fading * value * value
-        lowered = variance / (_ONE + redundancy * seen_here)
+        decayed_trace = load(columns, _TRACE * height + i) * max(_ONE - information, _ZERO)
+
+        # The example lowers the variance, and forgetting raises it, up to the prior.
+        process_noise = forgetting * prior * prior * fading * value * value
+        posterior = variance / (_ONE + redundancy * information)
+
         store(columns, _WEIGHT * height + i, weight)
-        store(columns, _TRACE * height + i, kept - move)
-        store(columns, _VARIANCE * height + i, min(lowered + added, first))
+        store(columns, _TRACE * height + i, decayed_trace - move)
+        store(columns, _VARIANCE * height + i, min(posterior + process_noise, prior))
 
 
 @inlined
@@ -157,12 +182,13 @@ def _write_rows(
     epoch: np.uint32,
     are_seen: bool,
 ) -> None:
+    """Copy `columns` back to the rows that are not frozen. Mark all rows as seen, unless `are_seen`."""
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)
         if row >= 0 and not are_seen:
             mark_seen(t, layout, row, now_s, epoch)
-        if row >= 0 and load(columns, _FIRST * height + i) > _ZERO:
+        if row >= 0 and load(columns, _PRIOR * height + i) > _ZERO:
             at = row * layout.stride
             store(t.words, at + layout.weights_at, load(columns, _WEIGHT * height + i))
             store(t.words, at + layout.state_at, load(columns, _VARIANCE * height + i))
@@ -230,34 +256,42 @@ def learn_examples(
     gain_rate = load(policies.hyper, KALMAN_GAIN_RATE)
     factor_variance = kalman_factor_variance(policies.hyper, 0, layout.width) if dim else _ZERO
     variance_floor = load(policies.hyper, KALMAN_FLOOR) * factor_variance
-    distances, slopes = by_field[:fields], by_field[fields:]
+    distances = by_field[:fields]
+    slopes = by_field[fields:]
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
+
     # Most jobs have the same values and initial variances in every example, so fill in those columns once.
-    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), policies.frozen < 0
+    prior = load(policies.hyper, KALMAN_WEIGHT)
+    is_uniform = policies.frozen < 0
     for setting in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
-        is_uniform &= load(policies.hyper, setting) == first
+        is_uniform &= load(policies.hyper, setting) == prior
     for i in range(_VALUE * height, COLUMNS * height):
-        store(columns, i, first if i >= _FIRST * height else _ONE)
-    are_given = recent.shape[0] == 0
-    run_end: Int = np.int64(n if are_given else 0)
-    run_begin, are_made = np.int64(0), True
+        store(columns, i, prior if i >= _PRIOR * height else _ONE)
+
+    rows_are_given = recent.shape[0] == 0
+    chunk_end: Int = np.int64(n if rows_are_given else 0)
+    chunk_fids_at = np.int64(0)
+    rows_are_ready = True
     for step in range(steps.shape[0] or n):
+        # A step of ~i only predicts example i.
         example = load(steps, step) if steps.shape[0] else np.int64(step)
         only_predicts = example < 0
         example = ~example if only_predicts else example
         begin, end = load(offsets, example), load(offsets, example + 1)
         length = end - begin
-        if example >= run_end:
-            run_begin = load(offsets, run_end)
-            run_end, are_made = prepare_chunk_rows(
+
+        # Find the rows for a whole chunk. If that could evict rows, each example creates its own.
+        if example >= chunk_end:
+            chunk_fids_at = load(offsets, chunk_end)
+            chunk_end, rows_are_ready = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
                 fids,
                 offsets,
                 ends,
-                run_end,
+                chunk_end,
                 now_s,
                 salt,
                 epoch,
@@ -268,14 +302,15 @@ def learn_examples(
                 found,
                 rows,
             )
-        own, own_fids = rows[begin - run_begin : end - run_begin], fids[begin:end]
-        if are_given:
+        example_rows = rows[begin - chunk_fids_at : end - chunk_fids_at]
+        example_fids = fids[begin:end]
+        if rows_are_given:
             for i in range(end, min(end + length, fids.shape[0])):
                 prefetch_line(t.words, load(rows, i) * layout.stride)
                 prefetch_tail(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
-        elif not are_made and only_predicts:
-            find_rows(t, layout, policies, own_fids, own)
-        elif not are_made:
+        elif not rows_are_ready and only_predicts:
+            find_rows(t, layout, policies, example_fids, example_rows)
+        elif not rows_are_ready:
             create_missing_rows(
                 t,
                 layout,
@@ -287,17 +322,19 @@ def learn_examples(
                 epoch,
                 capacity_rows,
                 removed,
-                own,
+                example_rows,
                 columns,
             )
+
+        # Copy the example to the scratch columns.
         if field_offsets.shape[0]:
             _number_fields(field_offsets[example * fields : (example + 1) * fields + 1], field_of)
-        _read_rows(t, layout, own, field_of, gains, columns)
+        _read_rows(t, layout, example_rows, field_of, gains, columns)
         if not is_uniform:
-            _read_priors(policies, own_fids, columns)
+            _read_priors(policies, example_fids, columns)
         if values.shape[0]:
             copy_floats(columns, _VALUE * height, values, begin, length)
-        own_values = columns[_VALUE * height :]
+        example_values = columns[_VALUE * height :]
 
         # Compute the prediction and its uncertainty.
         logit = load(dense_words, 0)
@@ -309,62 +346,86 @@ def learn_examples(
             logit += load(dense_words, 1 + j) * load(inputs, example * k + j)
         uncertainty = _ZERO
         for i in range(length):
-            value = load(own_values, i)
+            value = load(example_values, i)
             logit += load(columns, _WEIGHT * height + i) * value
             variance = load(columns, _GAIN * height + i) * load(columns, _VARIANCE * height + i)
             uncertainty += variance * value * value
-        vectors = own, field_of, own_values, columns[_FIRST * height :], pooled, distances
+
+        # Add the pairwise term. Passing USUAL_DIM as a constant lets LLVM unroll the loops.
+        vector_args = (
+            example_rows,
+            field_of,
+            example_values,
+            columns[_PRIOR * height :],
+            pooled,
+            distances,
+        )
         if dim:
             if dim == USUAL_DIM:
-                product, uncertainty = pool_vectors(t, layout, *vectors, uncertainty, USUAL_DIM)
+                twice_pairwise, uncertainty = pool_vectors(
+                    t, layout, *vector_args, uncertainty, USUAL_DIM
+                )
             else:
-                product, uncertainty = pool_vectors(t, layout, *vectors, uncertainty, dim)
-            logit += _HALF * product
+                twice_pairwise, uncertainty = pool_vectors(
+                    t, layout, *vector_args, uncertainty, dim
+                )
+            logit += _HALF * twice_pairwise
         prediction = logit_to_prediction(loss, logit, base_rate)
         store(probabilities, step, prediction)
         if only_predicts or prediction != prediction:
             # Opposite infinite logits produce NaN, which must not reach any row.
             continue
 
-        # Take the Kalman step without overshooting the label, and update the base rate.
+        # Update the base rate.
         label = load(labels, example)
         count = load(importance, example) if importance.shape[0] else _ONE
         if count == _ZERO:
             continue
-        seen = _ONE
+        labels_seen = _ONE
         if base_rate.shape[0]:
-            seen = load(base_rate, 0) + count
+            labels_seen = load(base_rate, 0) + count
             if loss >= WEIGHTED_LOGISTIC:
                 # Early labels can change the mean by any factor, so train on the residual of the new mean.
                 logit -= base_logit(loss, base_rate) if load(base_rate, 0) > _ZERO else _ZERO
             record_label(loss, base_rate, label, prediction, count, horizon)
             if loss >= WEIGHTED_LOGISTIC:
                 logit += base_logit(loss, base_rate)
+
+        # Damp the step by the uncertainty, and keep it from overshooting a numeric label.
         error, curvature, distance = loss_derivatives(loss, logit, label, count, base_rate)
-        certain = _ONE / (_ONE + curvature * uncertainty)
-        damped = error * certain
-        flat = curvature * certain
+        damping = _ONE / (_ONE + curvature * uncertainty)
+        damped = error * damping
+        flat = curvature * damping
         fading = curvature
         if loss >= WEIGHTED_LOGISTIC:
             if -damped * uncertainty > distance:
                 damped = -distance / uncertainty
             # Bound forgetting per example, however informative the example is.
             fading = min(curvature, _SQUARE_OF_A_QUARTER * count * count / max(curvature, _TINY))
+
+        # Update the gains, the linear weights and the embeddings.
         if gain_rate > _ZERO:
             for f in range(fields):
                 store(slopes, f, _ZERO)
             for i in range(length):
-                f, trace = load(field_of, i), load(columns, _TRACE * height + i)
-                store(slopes, f, load(slopes, f) + load(own_values, i) * trace)
-            _step_gains(gains, slopes, error, max(_GAIN_MEMORY, _ONE / (seen + _ONE)), gain_rate)
+                f = load(field_of, i)
+                trace = load(columns, _TRACE * height + i)
+                store(slopes, f, load(slopes, f) + load(example_values, i) * trace)
+            _step_gains(
+                gains, slopes, error, max(_GAIN_MEMORY, _ONE / (labels_seen + _ONE)), gain_rate
+            )
         _step_weights(policies.hyper, columns, length, damped, flat, fading)
-        _write_rows(t, layout, own, columns, now_s, epoch, are_given)
+        _write_rows(t, layout, example_rows, columns, now_s, epoch, rows_are_given)
         if dim == USUAL_DIM:
             step_vectors(
-                t, layout, *vectors, damped, flat, variance_floor, factor_variance, USUAL_DIM
+                t, layout, *vector_args, damped, flat, variance_floor, factor_variance, USUAL_DIM
             )
         elif dim:
-            step_vectors(t, layout, *vectors, damped, flat, variance_floor, factor_variance, dim)
+            step_vectors(
+                t, layout, *vector_args, damped, flat, variance_floor, factor_variance, dim
+            )
+
+        # Update the bias and the weights of the dense inputs.
         store(dense_grads, 0, damped)
         for j in range(k):
             store(dense_grads, 1 + j, damped * load(inputs, example * k + j))

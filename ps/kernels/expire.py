@@ -106,20 +106,27 @@ def _recency_key(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
 def _oldest_row(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
     """Return the least recently used row of the sample that starts at `hand`, or -1, and the sample's end."""
     oldest: Int = np.int64(-1)
-    used, least, compared = t.counters[NEXT_ROW], _NEVER, 0
-    if hand + _EVICTION_SAMPLE <= used and t.counters[FREE_HEAD] < 0:
+    used_rows = t.counters[NEXT_ROW]
+    oldest_recency = _NEVER
+    compared = 0
+
+    if hand + _EVICTION_SAMPLE <= used_rows and t.counters[FREE_HEAD] < 0:
         # A full table has no free rows, so this loop needs no branches.
         for k in range(_EVICTION_SAMPLE):
             prefetch_line(t.meta, (hand + k + _ROWS_AHEAD) * layout.stride + layout.epoch_at)
-            use = _recency_key(t, layout, hand + k)
-            oldest, least = hand + k if use < least else oldest, min(use, least)
+            recency = _recency_key(t, layout, hand + k)
+            oldest = hand + k if recency < oldest_recency else oldest
+            oldest_recency = min(recency, oldest_recency)
         return oldest, hand + _EVICTION_SAMPLE
-    for _ in range(used):
-        if hand >= used:
+
+    # Otherwise the sample skips free rows, and wraps around at the end of the table.
+    for _ in range(used_rows):
+        if hand >= used_rows:
             hand = np.int64(0)
         if is_live(t, layout, hand):
-            use = _recency_key(t, layout, hand)
-            oldest, least = hand if use < least else oldest, min(use, least)
+            recency = _recency_key(t, layout, hand)
+            oldest = hand if recency < oldest_recency else oldest
+            oldest_recency = min(recency, oldest_recency)
             compared += 1
         hand += 1
         if compared == _EVICTION_SAMPLE:
@@ -137,9 +144,10 @@ def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed
         prefetch_lines(
             t, mix64(load(t.keys, _oldest_row(t, layout, hand)[0] * (layout.stride // 2)))
         )
+
         fid = load(t.keys, oldest * (layout.stride // 2))
-        overdue = is_row_expired(t, layout, policies, oldest, fid, t.counters[CLOCK_S])
-        t.counters[EXPIRED if overdue else EVICTED] += 1
+        is_expired = is_row_expired(t, layout, policies, oldest, fid, t.counters[CLOCK_S])
+        t.counters[EXPIRED if is_expired else EVICTED] += 1
         _free_and_record(t, layout, fid, mix64(fid), removed)
 
 

@@ -70,6 +70,7 @@ _FORCED_LINES = 64
 
 
 def _max_index_lines(n_rows: Int) -> Int:
+    """Return the most lines for `n_rows` rows: those that the load requires, and a margin for failed inserts."""
     return FIRST_LINES + n_rows * 256 // _SPLIT_LOAD_256 + n_rows // 100 + _FORCED_LINES
 
 
@@ -245,29 +246,34 @@ def _cuckoo_insert(
     for step in range(_MAX_KICKS):
         for place in range(_KEYS_AHEAD):
             prefetch_line(t.keys, row_at(t, line, place) * key_stride)
+
+        # Make space by moving an entry whose other line has an empty position.
         for place in range(PLACES):
-            soon = min(place + _KEYS_AHEAD, PLACES - 1)
-            prefetch_line(t.keys, row_at(t, line, soon) * key_stride)
-            moved = row_at(t, line, place)
-            other = _other_line(mix64(load(t.keys, moved * key_stride)), line, t)
+            ahead = min(place + _KEYS_AHEAD, PLACES - 1)
+            prefetch_line(t.keys, row_at(t, line, ahead) * key_stride)
+            resident = row_at(t, line, place)
+            other = _other_line(mix64(load(t.keys, resident * key_stride)), line, t)
             free = _find_empty_place(t, other) if other != line else np.int64(-1)
             if free >= 0:
-                _write_entry(t, other, free, load(t.tags, line * TAGS_PER_LINE + place), moved)
+                _write_entry(t, other, free, load(t.tags, line * TAGS_PER_LINE + place), resident)
                 _write_entry(t, line, place, tag, row)
                 t.counters[KICKS] += 1
                 return True
+
         # All alternative lines are full. Displace an entry (a different position each step) and reinsert it.
         place = np.int64((line + step) % PLACES)
         victim = row_at(t, line, place)
         victim_tag = load(t.tags, line * TAGS_PER_LINE + place)
         _write_entry(t, line, place, tag, row)
         t.counters[KICKS] += 1
-        tag, row = victim_tag, victim
+        tag = victim_tag
+        row = victim
         line = _other_line(mix64(load(t.keys, row * key_stride)), line, t)
         free = _find_empty_place(t, line)
         if free >= 0:
             _write_entry(t, line, free, tag, row)
             return True
+
     t.counters[HELD_TAG] = np.int64(tag)
     t.counters[HELD_ROW] = row
     return False
@@ -284,9 +290,11 @@ def _split_one_line(
         t.counters[LOW_MASK] = 2 * t.counters[LOW_MASK] + 1
     source = new - (t.counters[LOW_MASK] + 1)
     t.counters[N_LINES] = new + 1
+
     # An empty position prefetches an arbitrary row.
     for place in range(PLACES):
         prefetch_line(t.keys, row_at(t, source + _SPLITS_AHEAD, place) * key_stride)
+
     free = np.int64(0)
     for place in range(PLACES):
         tag = load(t.tags, source * TAGS_PER_LINE + place)
@@ -326,6 +334,7 @@ def insert_entry(
     while (t.counters[LIVE] + 1) * 256 > t.counters[N_LINES] * _SPLIT_LOAD_256:
         _split_one_line(t, key_stride)
     t.counters[LIVE] += 1
+
     tag = hash_tag(mixed)
     while True:
         line = first_line(mixed, t)
@@ -338,6 +347,8 @@ def insert_entry(
             return
         if _cuckoo_insert(t, key_stride, line, tag, row):
             return
+
+        # One entry is left over. It goes to the stash if the index may not grow further.
         tag = np.uint16(t.counters[HELD_TAG])
         row = t.counters[HELD_ROW]
         if t.counters[N_LINES] >= _line_limit(t.counters[LIVE]):
@@ -362,11 +373,14 @@ def remove_entry(
         at = _find_in_stash(t, key_stride, fid)
         if at < 0:
             return np.int64(-1)
+
+        # The last entry of the stash fills the gap.
         row = np.int64(load(t.rows, at))
         t.counters[STASHED] -= 1
         store(t.rows, at, load(t.rows, t.counters[STASH_AT] + t.counters[STASHED]))
         t.counters[LIVE] -= 1
         return row
+
     store(t.tags, line * TAGS_PER_LINE + place, _EMPTY)
     t.counters[LIVE] -= 1
     return row_at(t, line, place)

@@ -1,4 +1,8 @@
-"""LLVM intrinsics that numba does not expose: prefetch, unchecked array access, SIMD and the GIL."""
+"""LLVM intrinsics that numba does not expose: prefetch, unchecked array access, SIMD and the GIL.
+
+An intrinsic receives the numba types of its arguments, and returns a signature and a `codegen` function.
+That function emits LLVM instructions. Its `args` are the intrinsic's arguments after `typingctx`, in order.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ cgutils: Any = _cgutils  # numba has no type annotations for it
 
 
 def address_of(context: Any, builder: Any, array_type: Any, array: Any, index: Any) -> Any:
+    """Emit a pointer to array[index], without any checks."""
     return builder.gep(context.data_model_manager[array_type].get(builder, array, "data"), [index])
 
 
@@ -113,8 +118,10 @@ def match_tags(typingctx: Any, tags: Any, index: Any, tag: Any) -> Any:
         )
         line = builder.load(pointer, align=32)
         first_lane = builder.insert_element(ir.Constant(lanes, ir.Undefined), args[2], i32(0))
-        every = ir.Constant(ir.VectorType(i32, 16), [0] * 16)
-        wanted = builder.shuffle_vector(first_lane, ir.Constant(lanes, ir.Undefined), every)
+        broadcast_mask = ir.Constant(ir.VectorType(i32, 16), [0] * 16)
+        wanted = builder.shuffle_vector(
+            first_lane, ir.Constant(lanes, ir.Undefined), broadcast_mask
+        )
         equal = builder.icmp_unsigned("==", line, wanted)
         return builder.zext(builder.bitcast(equal, i16), i64)
 
@@ -205,10 +212,13 @@ def copy_words(
     sig = types.void(target, types.int64, source, types.int64, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        i64, count = ir.IntType(64), args[4]
+        i64 = ir.IntType(64)
+        count = args[4]
         source_pointer = address_of(context, builder, signature.args[2], args[2], args[3])
         target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
         move = partial(_emit_word_copy, builder, target_pointer, source_pointer)
+
+        # Use the largest move that fits. The last move ends at word n, and may overlap the one before.
         done = builder.append_basic_block()
         for words in (16, 8, 4, 2, 1):
             with builder.if_then(builder.icmp_signed(">=", count, i64(words))):
@@ -229,10 +239,10 @@ def copy_words(
 
 def splat(builder: Any, value: Any, lanes: int) -> Any:
     """Broadcast a float to an LLVM vector with `lanes` elements."""
-    nothing = ir.Constant(ir.VectorType(ir.FloatType(), lanes), ir.Undefined)
-    every = ir.Constant(ir.VectorType(ir.IntType(32), lanes), [0] * lanes)
-    first_lane = builder.insert_element(nothing, value, ir.IntType(32)(0))
-    return builder.shuffle_vector(first_lane, nothing, every)
+    undefined = ir.Constant(ir.VectorType(ir.FloatType(), lanes), ir.Undefined)
+    broadcast_mask = ir.Constant(ir.VectorType(ir.IntType(32), lanes), [0] * lanes)
+    first_lane = builder.insert_element(undefined, value, ir.IntType(32)(0))
+    return builder.shuffle_vector(first_lane, undefined, broadcast_mask)
 
 
 @intrinsic

@@ -77,8 +77,10 @@ def mature_variance(
     alignment: The dot product of the gradient and the updated embedding. Before the update, the noise of
         earlier steps would count as evidence.
     """
+    # The embedding matures in this step.
     if variance >= MATURE_VARIANCE * floor:
         return min(lowered, _ON_MATURING * floor)
+
     least = min(lowered * (_ONE + _LARGEST_RECOVERY * count), floor)
     # The loss that halving saves, to first and then second order. The latter peaks where the former is 1.
     saved = min(_HALF * alignment, _ONE)
@@ -107,23 +109,27 @@ def kalman_step(
     State: The linear weight's variance and trace, then the embedding's variance. Only per-example training
         (ps.kernels.examples) uses the trace.
     """
-    first = load(hyper, h_at + KALMAN_WEIGHT)
+    # Update the linear weight and its variance.
+    prior = load(hyper, h_at + KALMAN_WEIGHT)
     gradient = load(grads, g_at)
     variance = load(words, s_at)
     curvature = min(gradient * gradient, _MOST_CURVATURE * np.float32(count))
-    together = _ONE + load(hyper, h_at + KALMAN_FIELDS) * variance * curvature
-    store(words, w_at, load(words, w_at) - variance * gradient / together)
+    damping = _ONE + load(hyper, h_at + KALMAN_FIELDS) * variance * curvature
+    store(words, w_at, load(words, w_at) - variance * gradient / damping)
     lowered = variance / (_ONE + load(hyper, h_at + KALMAN_REDUNDANCY) * variance * curvature)
-    added = load(hyper, h_at + KALMAN_FORGETTING) * first * first * curvature
-    store(words, s_at, min(lowered + added, first))
+    process_noise = load(hyper, h_at + KALMAN_FORGETTING) * prior * prior * curvature
+    store(words, s_at, min(lowered + process_noise, prior))
+
+    # Update the embedding, whose weights share one variance.
     if width > 1:
         variance = load(words, s_at + 2)
         squares = sum_of_squares(grads, g_at + 1, width - 1)
         initial = kalman_factor_variance(hyper, h_at, width)
         floor = load(hyper, h_at + KALMAN_FLOOR) * initial
         rate = step_variance(variance, floor)
-        scale = rate / (together + rate * squares)
+        scale = rate / (damping + rate * squares)
         add_scaled(words, w_at + 1, -scale, grads, g_at + 1, width - 1)
+
         lowered = variance / (_ONE + rate * squares / np.float32(width - 1))
         if lowered < MATURE_VARIANCE * floor:
             alignment = _ZERO
@@ -145,17 +151,18 @@ def update_mean(
     h_at: Int,
 ) -> None:
     """Update a row's running means. `grads` holds groups of a batch's example count, then its means."""
-    group = np.int64(load(hyper, h_at))
+    group_width = np.int64(load(hyper, h_at))
     horizon = load(hyper, h_at + 1)
-    prior = load(hyper, h_at + 2)
-    start = load(hyper, h_at + 3)
-    for at in range(0, width, group):
-        more = load(grads, g_at + at)
-        if more <= _ZERO:
+    prior_count = load(hyper, h_at + 2)
+    initial_mean = load(hyper, h_at + 3)
+
+    for at in range(0, width, group_width):
+        batch_count = load(grads, g_at + at)
+        if batch_count <= _ZERO:
             continue
         count = load(words, w_at + at)
-        share = more / (count + more + prior)
-        for i in range(at + 1, at + group):
-            mean = load(words, w_at + i) if count > _ZERO else start
+        share = batch_count / (count + batch_count + prior_count)
+        for i in range(at + 1, at + group_width):
+            mean = load(words, w_at + i) if count > _ZERO else initial_mean
             store(words, w_at + i, mean + share * (load(grads, g_at + i) - mean))
-        store(words, w_at + at, min(count + more, horizon))
+        store(words, w_at + at, min(count + batch_count, horizon))

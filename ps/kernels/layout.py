@@ -3,6 +3,8 @@
 A row has `stride` float32 words: key (2 words) | weights | optimizer state | last_seen_s | sync epoch, padded
 to an even length. Keeping the key next to the weights lets a read of 16 floats touch only two cache lines. If
 rows expire, reads also need last_seen_s, so the order is key | last_seen_s | sync epoch | weights | state.
+
+`keys` is a uint64 view, so the key of a row is keys[row * (stride // 2)].
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ class ReadArrays(NamedTuple):
 class TableArrays(NamedTuple):
     """All arrays of one embedding table. words, meta and keys are three views of the same rows.
 
+    tags, rows, counters: Two views of the hash index, and the table's counters (ps.kernels.index).
     touched: A dirty bit for each row that changed in the current sync epoch.
     cut: The bitmaps of the snapshot of changed rows that is being copied out (ps.kernels.cut).
     The n copied rows go to out_fids (uint64[n]), out_seen_s (uint32[n]), out_weights (float32[n * width]) and

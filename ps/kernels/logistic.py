@@ -28,15 +28,19 @@ COLUMNS = 3
 @inlined
 def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> None:
     """Copy an example's weights and FTRL state to the scratch array `columns`. Missing rows read as zeros."""
-    n, height = rows.shape[0], columns.shape[0] // COLUMNS
+    n = rows.shape[0]
+    height = columns.shape[0] // COLUMNS
+
+    # Zero the padding, because _apply_ftrl_to_rows() processes whole SIMD vectors.
     for column in range(COLUMNS):
         store_lanes(columns, column * height + n // LANES * LANES, broadcast(_ZERO))
+
     for i in range(n):
         row = load(rows, i)
         at = max(row, 0) * layout.stride + layout.weights_at
         for column in range(COLUMNS):
-            found = load(t.words, at + column)
-            store(columns, column * height + i, found if row >= 0 else _ZERO)
+            stored = load(t.words, at + column)
+            store(columns, column * height + i, stored if row >= 0 else _ZERO)
 
 
 @inlined
@@ -54,7 +58,8 @@ def _apply_ftrl_to_rows(
 
     The step is vectorized across rows, because square roots and divisions dominate the cost of training.
     """
-    n, height = rows.shape[0], columns.shape[0] // COLUMNS
+    n = rows.shape[0]
+    height = columns.shape[0] // COLUMNS
     for i in range((n + LANES - 1) // LANES * LANES):
         weight, z, squares = ftrl_step(
             load(columns, i),
@@ -67,6 +72,8 @@ def _apply_ftrl_to_rows(
         store(columns, i, weight)
         store(columns, height + i, z)
         store(columns, 2 * height + i, squares)
+
+    # Copy the results back to the table.
     for i in range(n):
         row = load(rows, i)
         if row >= 0:
@@ -122,25 +129,30 @@ def learn_logistic(
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
-    weighted = values.shape[0] > 0
+    has_values = values.shape[0] > 0
     grad = dense_grads[:1]
-    run_end: Int = np.int64(0)
-    run_begin, are_made = np.int64(0), True
+    chunk_end: Int = np.int64(0)
+    chunk_fids_at = np.int64(0)
+    chunk_is_ready = True
+
     for step in range(steps.shape[0] or n):
+        # A step of ~i only predicts example i.
         example = load(steps, step) if steps.shape[0] else np.int64(step)
         only_predicts = example < 0
         example = ~example if only_predicts else example
         begin, end = load(offsets, example), load(offsets, example + 1)
-        if example >= run_end:
-            run_begin = load(offsets, run_end)
-            run_end, are_made = prepare_chunk_rows(
+
+        # Find the rows for a whole chunk. If that could evict rows, each example creates its own.
+        if example >= chunk_end:
+            chunk_fids_at = load(offsets, chunk_end)
+            chunk_end, chunk_is_ready = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
                 fids,
                 offsets,
                 ends,
-                run_end,
+                chunk_end,
                 now_s,
                 salt,
                 epoch,
@@ -151,10 +163,10 @@ def learn_logistic(
                 found,
                 rows,
             )
-        own = rows[begin - run_begin : end - run_begin]
-        if not are_made and only_predicts:
-            find_rows(t, layout, policies, fids[begin:end], own)
-        is_ready = are_made or only_predicts
+        example_rows = rows[begin - chunk_fids_at : end - chunk_fids_at]
+        if not chunk_is_ready and only_predicts:
+            find_rows(t, layout, policies, fids[begin:end], example_rows)
+        is_ready = chunk_is_ready or only_predicts
         has_evicted = not is_ready and create_missing_rows(
             t,
             layout,
@@ -166,22 +178,26 @@ def learn_logistic(
             epoch,
             capacity_rows,
             removed,
-            own,
+            example_rows,
             columns,
         )
-        side_by_side = distinct and not has_evicted
-        if side_by_side:
-            _read_rows(t, layout, own, columns)
+
+        # Copy the weights to `columns`. If create_missing_rows() ran, they are there already.
+        is_vectorized = distinct and not has_evicted
+        if is_vectorized:
+            _read_rows(t, layout, example_rows, columns)
         elif is_ready:
             for i in range(end - begin):
-                row = load(own, i)
+                row = load(example_rows, i)
                 at = row * layout.stride + layout.weights_at
                 store(columns, i, load(t.words, at) if row >= 0 else _ZERO)
+
+        # Predict.
         logit = load(dense_words, 0)
         for j in range(k):
             logit += load(dense_words, 1 + j) * load(inputs, example * k + j)
         for i in range(end - begin):
-            logit += load(columns, i) * load(values, begin + i) if weighted else load(columns, i)
+            logit += load(columns, i) * load(values, begin + i) if has_values else load(columns, i)
         if logits.shape[0]:
             logit += load(logits, example)
         probability = sigmoid(logit)
@@ -190,19 +206,24 @@ def learn_logistic(
         if only_predicts or probability != probability:
             # Opposite infinite logits produce NaN, which must not reach any row.
             continue
+
         label = load(labels, example)
         error = loss_example_weight(loss, probability, label) * (probability - label)
         if importance.shape[0]:
             if load(importance, example) == _ZERO:
                 continue
             error *= load(importance, example)
-        if side_by_side:
-            _apply_ftrl_to_rows(t, layout, policies, own, error, now_s, epoch, columns)
-        for i in range(begin, begin if side_by_side else end):
-            row = load(own, i - begin)
+
+        # Update the rows all at once, or else one by one. The loop is empty in the first case.
+        if is_vectorized:
+            _apply_ftrl_to_rows(t, layout, policies, example_rows, error, now_s, epoch, columns)
+        for i in range(begin, begin if is_vectorized else end):
+            row = load(example_rows, i - begin)
             if row >= 0:
-                store(grad, 0, error * load(values, i) if weighted else error)
+                store(grad, 0, error * load(values, i) if has_values else error)
                 update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, now_s, epoch)
+
+        # Update the bias and the weights of the dense inputs.
         store(dense_grads, 0, error)
         for j in range(k):
             store(dense_grads, 1 + j, error * load(inputs, example * k + j))

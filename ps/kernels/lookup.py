@@ -5,6 +5,9 @@ row, or the second bucket on a miss. Stage 3 searches the second bucket. In stag
 row's key and uses the row.
 
 Scratch for one call: mixed, uint64[RING]; found, int64[FOUND].
+
+A caller runs advance() for each group in range(groups + STAGES - 1). After each call, verified_row() gives
+the rows of the group that entered the pipeline STAGES - 1 calls earlier.
 """
 
 from __future__ import annotations
@@ -88,28 +91,34 @@ def _match_first_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, end: Int, mixed: U64, found: I64
 ) -> None:
     """Look for each feature ID in the first of its two hash buckets, avoiding unpredictable branches."""
-    half = (begin // GROUP) & 1
-    pending_at = _PENDING_AT + half * GROUP
-    pending = np.int64(0)
+    # Even and odd groups have separate lists of misses, because stage 3 runs one group behind.
+    list_number = (begin // GROUP) & 1
+    pending_at = _PENDING_AT + list_number * GROUP
+    n_pending = np.int64(0)
     at = begin & _WRAP
     for k in range(at, at + end - begin):
-        line = load(found, _LINES_AT + k)
-        mask = match_tags(t.tags, line, hash_tag(load(mixed, k))) & ANY_PLACE
+        tags_at = load(found, _LINES_AT + k)
+        mask = match_tags(t.tags, tags_at, hash_tag(load(mixed, k))) & ANY_PLACE
         hit = mask != 0
         # Without a match, this reads the line's 4 unused bytes, which are always 0.
-        row = np.int64(load(t.rows, line // 2 + ROWS_AT + lowest_bit(mask | _NO_PLACE)))
+        row = np.int64(load(t.rows, tags_at // 2 + ROWS_AT + lowest_bit(mask | _NO_PLACE)))
         prefetch_line(t.words, row * stride)
         prefetch_tail(t, stride, reach, row)
         store(found, k, row if hit else np.int64(-1))
-        store(found, pending_at + pending, np.int64(k))
-        pending += not hit
-    store(found, _PENDING_COUNT + half, pending)
-    low, lines = load(t.counters, LOW_MASK), load(t.counters, N_LINES)
-    for listed in range(pending_at, pending_at + pending):
+
+        # Always write to the list, but lengthen it only for a miss.
+        store(found, pending_at + n_pending, np.int64(k))
+        n_pending += not hit
+    store(found, _PENDING_COUNT + list_number, n_pending)
+
+    # Prefetch the second bucket of each miss.
+    low = load(t.counters, LOW_MASK)
+    lines = load(t.counters, N_LINES)
+    for listed in range(pending_at, pending_at + n_pending):
         k = load(found, listed)
-        line = home_line(second_line_hash(load(mixed, k)), low, lines) * TAGS_PER_LINE
-        store(found, _LINES_AT + k, line)
-        prefetch_line(t.tags, line)
+        tags_at = home_line(second_line_hash(load(mixed, k)), low, lines) * TAGS_PER_LINE
+        store(found, _LINES_AT + k, tags_at)
+        prefetch_line(t.tags, tags_at)
 
 
 @inlined
@@ -117,14 +126,14 @@ def _match_second_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, mixed: U64, found: I64
 ) -> None:
     """Look in the second hash bucket for the feature IDs that were not found in their first bucket."""
-    half = (begin // GROUP) & 1
-    pending_at = _PENDING_AT + half * GROUP
-    for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + half)):
+    list_number = (begin // GROUP) & 1
+    pending_at = _PENDING_AT + list_number * GROUP
+    for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + list_number)):
         k = load(found, at)
-        line = load(found, _LINES_AT + k)
-        mask = match_tags(t.tags, line, hash_tag(load(mixed, k))) & ANY_PLACE
+        tags_at = load(found, _LINES_AT + k)
+        mask = match_tags(t.tags, tags_at, hash_tag(load(mixed, k))) & ANY_PLACE
         if mask != 0:
-            row = np.int64(load(t.rows, line // 2 + ROWS_AT + lowest_bit(mask)))
+            row = np.int64(load(t.rows, tags_at // 2 + ROWS_AT + lowest_bit(mask)))
             prefetch_line(t.words, row * stride)
             prefetch_tail(t, stride, reach, row)
             store(found, k, row)
@@ -160,21 +169,22 @@ def advance(
 def prefetch_ahead(t: HasRows, stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> None:
     """Prefetch the rows of the IDs after fids[i], for a loop whose inserts and evictions outdate lookups."""
     if i % GROUP == 0:
-        last, groups = i // GROUP + STAGES - 1, (fids.shape[0] + GROUP - 1) // GROUP
+        last = i // GROUP + STAGES - 1
+        groups = (fids.shape[0] + GROUP - 1) // GROUP
         for group in range(last if i else 0, last + 1):
             advance(t, stride, stride, fids, group, groups, mixed, found)
 
 
 @inlined
 def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> Int:
-    """Return the row that the batched lookup found for fids[i], or -1 if that row holds another ID."""
+    """Return the row of fids[i], or -1. Search again if the batched lookup was inconclusive."""
     row: Int = load(found, i & _WRAP)
     # The tag matched another key, or the fid may be in the stash.
-    elsewhere = (
+    needs_search = (
         load(t.keys, row * key_stride) != load(fids, i)
         if row >= 0
         else load(t.counters, STASHED) > 0
     )
-    if elsewhere:
+    if needs_search:
         row = find_row(t, key_stride, load(fids, i), load(mixed, i & _WRAP))
     return row

@@ -31,6 +31,12 @@ _LEAST_MEAN = np.float32(1e-12)
 _LEAST_SHARE = np.float32(0.1)
 _FAR = np.float32(np.inf)
 
+# The fields of `known`. The dispersion is the labels' variance for SQUARED. For other numeric losses, it is the
+# mean ratio of the squared error to the variance that the loss assumes.
+_COUNT = 0
+_MEAN = 1
+_DISPERSION = 2
+
 
 @inlined
 def sigmoid(logit: np.float32) -> np.float32:
@@ -64,7 +70,7 @@ def bounded_exp(logit: np.float32) -> np.float32:
 @inlined
 def base_logit(loss: Int, known: np.ndarray) -> np.float32:
     """Return the clamped logit that predicts the mean label. At least one label must have been seen."""
-    mean = load(known, 1)
+    mean = load(known, _MEAN)
     if loss == SQUARED:
         return _ZERO
     if loss >= WEIGHTED_LOGISTIC:
@@ -80,7 +86,9 @@ def base_logit(loss: Int, known: np.ndarray) -> np.float32:
 def logit_to_prediction(loss: Int, logit: np.float32, known: np.ndarray) -> np.float32:
     """Convert a logit to the predicted label under the given loss."""
     if loss == SQUARED:
-        return np.float32(load(known, 1) + _HALF * np.float32(math.sqrt(load(known, 2))) * logit)
+        return np.float32(
+            load(known, _MEAN) + _HALF * np.float32(math.sqrt(load(known, _DISPERSION))) * logit
+        )
     if loss >= WEIGHTED_LOGISTIC:
         return bounded_exp(logit)
     return loss_probability(loss, sigmoid(logit))
@@ -102,28 +110,35 @@ def record_label(
     horizon: np.float32,
 ) -> None:
     """Update the running label count and mean in `known`. `prediction` was made before the label was seen."""
-    before = load(known, 0)
-    seen = before + count
+    old_count = load(known, _COUNT)
+    new_count = old_count + count
+
     if loss < WEIGHTED_LOGISTIC:
         # Use a prior of one label with the value 0.5.
-        mean = load(known, 1) if before > _ZERO else _HALF
-        store(known, 1, mean + count / (seen + _ONE) * (label - mean))
+        mean = load(known, _MEAN) if old_count > _ZERO else _HALF
+        store(known, _MEAN, mean + count / (new_count + _ONE) * (label - mean))
     else:
-        share = count / seen
-        mean = load(known, 1)
-        moved = mean + share * (label - mean)
-        store(known, 1, moved)
+        share = count / new_count
+        mean = load(known, _MEAN)
+        new_mean = mean + share * (label - mean)
+        store(known, _MEAN, new_mean)
+
         if loss == SQUARED:
-            spread = load(known, 2)
-            store(known, 2, spread + share * ((label - mean) * (label - moved) - spread))
-        elif before > _ZERO:
-            expected = max(prediction, _LEAST_SHARE * moved, _LEAST_MEAN)
-            found = (label - prediction) * (label - prediction) / _label_variance(loss, expected)
-            noise = load(known, 2)
-            store(known, 2, noise + share * (found - noise))
+            variance = load(known, _DISPERSION)
+            store(
+                known,
+                _DISPERSION,
+                variance + share * ((label - mean) * (label - new_mean) - variance),
+            )
+        elif old_count > _ZERO:
+            expected = max(prediction, _LEAST_SHARE * new_mean, _LEAST_MEAN)
+            ratio = (label - prediction) * (label - prediction) / _label_variance(loss, expected)
+            dispersion = load(known, _DISPERSION)
+            store(known, _DISPERSION, dispersion + share * (ratio - dispersion))
         else:
-            store(known, 2, _ONE)
-    store(known, 0, min(seen, horizon))
+            store(known, _DISPERSION, _ONE)
+
+    store(known, _COUNT, min(new_count, horizon))
 
 
 @inlined
@@ -139,12 +154,16 @@ def loss_derivatives(
         count *= loss_example_weight(loss, probability, label)
         curvature = count * probability * (_ONE - probability)
         return count * (probability - label), curvature, _FAR
+
+    # The loss is (logit / 2 - z_score)^2 / 2, whose curvature equals the logistic loss's maximum.
     if loss == SQUARED:
-        deviation = np.float32(math.sqrt(load(known, 2)))
-        score = (label - load(known, 1)) / deviation if deviation > _ZERO else _ZERO
-        return _HALF * count * (_HALF * logit - score), _QUARTER * count, _FAR
+        deviation = np.float32(math.sqrt(load(known, _DISPERSION)))
+        z_score = (label - load(known, _MEAN)) / deviation if deviation > _ZERO else _ZERO
+        return _HALF * count * (_HALF * logit - z_score), _QUARTER * count, _FAR
+
+    # The logit is the log of the mean. Noisier labels count for less.
     mean = bounded_exp(logit)
-    count /= max(load(known, 2), _LEAST_MEAN)
+    count /= max(load(known, _DISPERSION), _LEAST_MEAN)
     if loss == WEIGHTED_LOGISTIC:
         count /= _ONE + mean
     distance = np.float32(math.log(label / mean)) if label > mean else _FAR

@@ -15,6 +15,7 @@ from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.routing import bucket_of_fid
 from trilith.ps.kernels.rows import copy_floats
 
+# The kinds of entries.
 REMOVED = np.uint8(0)
 ROW = np.uint8(1)
 PLACED = np.uint8(2)  # a row that has replaced an older one in the base
@@ -97,17 +98,22 @@ def merge_into_change_set(
             store(index, slot, np.int32(entry))
             store(fids, entry, fid)
         store(kinds, entry, REMOVED)
-    mask, last = index.shape[0] - 1, new_fids.shape[0] - 1
+
+    mask = index.shape[0] - 1
+    last = new_fids.shape[0] - 1
     for i in range(new_fids.shape[0]):
+        # Prefetch in two stages: the index position of a later ID, and the entry of a nearer one.
         prefetch_line(index, np.int64(mix64(load(new_fids, min(i + 2 * _AHEAD, last)))) & mask)
-        soon = np.int64(load(index, np.int64(mix64(load(new_fids, min(i + _AHEAD, last)))) & mask))
-        soon = soon if soon >= 0 else np.int64(0)
-        prefetch_line(fids, soon)
-        _prefetch_entry(kinds, last_seen_s, weights, state, soon, width, state_width)
+        ahead = np.int64(load(index, np.int64(mix64(load(new_fids, min(i + _AHEAD, last)))) & mask))
+        ahead = ahead if ahead >= 0 else np.int64(0)
+        prefetch_line(fids, ahead)
+        _prefetch_entry(kinds, last_seen_s, weights, state, ahead, width, state_width)
+
         fid = load(new_fids, i)
         bucket = bucket_of_fid(fid)
         if bucket < first_bucket or bucket >= end_bucket:
             continue
+
         slot = _find_index_position(index, fids, fid)
         entry = np.int64(load(index, slot))
         if entry < 0:
@@ -115,6 +121,7 @@ def merge_into_change_set(
             n += 1
             store(index, slot, np.int32(entry))
             store(fids, entry, fid)
+
         store(kinds, entry, ROW)
         store(last_seen_s, entry, load(new_last_seen_s, i))
         copy_floats(weights, entry * width, new_weights, i * width, width)
@@ -147,6 +154,7 @@ def overlay_changes(
     The last row fills the gap of a removed row. Changes that replace an existing row are marked PLACED.
     Scratch: index, with a power-of-two size > end - begin; matched_rows and matched, int64[end - begin].
     """
+    # Index the changes by feature ID.
     for empty in range(index.shape[0]):
         store(index, empty, np.int32(-1))
     for i in range(begin, end):
@@ -155,6 +163,7 @@ def overlay_changes(
         slot = _find_index_position(index, changed_fids, load(changed_fids, entry))
         store(index, slot, np.int32(entry))
 
+    # List the base snapshot's rows that have a change.
     n: Int = fids.shape[0]
     n_matched = np.int64(0)
     for at in range(n):
@@ -165,11 +174,18 @@ def overlay_changes(
             store(matched, n_matched, entry)
             n_matched += 1
 
+    # Overwrite the rows that have a newer version.
     for i in range(n_matched):
         if i + _AHEAD < n_matched:
-            soon = load(matched, i + _AHEAD)
+            ahead = load(matched, i + _AHEAD)
             _prefetch_entry(
-                kinds, changed_last_seen_s, changed_weights, changed_state, soon, width, state_width
+                kinds,
+                changed_last_seen_s,
+                changed_weights,
+                changed_state,
+                ahead,
+                width,
+                state_width,
             )
         entry = load(matched, i)
         if load(kinds, entry) == ROW:

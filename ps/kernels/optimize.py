@@ -80,6 +80,7 @@ def _apply_momentum(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
+    """Apply an SGD step with classical or Nesterov momentum. The state is each weight's velocity."""
     rate = load(hyper, h_at)
     momentum = load(hyper, h_at + 1)
     nesterov = load(hyper, h_at + 2) != _ZERO
@@ -110,8 +111,11 @@ def _apply_adagrad(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
+    """Apply an AdaGrad step. The state is each weight's sum of squared gradients."""
     rate = load(hyper, h_at)
-    initial, epsilon, decay = load(hyper, h_at + 1), load(hyper, h_at + 2), load(hyper, h_at + 3)
+    initial = load(hyper, h_at + 1)
+    epsilon = load(hyper, h_at + 2)
+    decay = load(hyper, h_at + 3)
     for i in range(width):
         gradient = load(grads, g_at + i)
         squares = _next_sum_of_squares(load(words, s_at + i), gradient * gradient, initial, decay)
@@ -131,11 +135,16 @@ def _apply_rowwise_adagrad(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    mean = sum_of_squares(grads, g_at, width) / np.float32(width)
+    """Apply an AdaGrad step with one sum of squares for the whole row.
+
+    The hyperparameters are the rate, the initial sum, epsilon and the decay.
+    """
+    mean_square = sum_of_squares(grads, g_at, width) / np.float32(width)
     squares = _next_sum_of_squares(
-        load(words, s_at), mean, load(hyper, h_at + 1), load(hyper, h_at + 3)
+        load(words, s_at), mean_square, load(hyper, h_at + 1), load(hyper, h_at + 3)
     )
     store(words, s_at, squares)
+
     rate = load(hyper, h_at)
     scale = math.sqrt(squares) + load(hyper, h_at + 2)
     for i in range(width):
@@ -159,6 +168,7 @@ def _apply_adam(
     step_at = v_at + width
     step = min(load(words, step_at) + _ONE, _LAST_STEP)
     store(words, step_at, step)
+
     rate = load(hyper, h_at)
     beta1 = load(hyper, h_at + 1)
     beta2 = load(hyper, h_at + 2)
@@ -168,6 +178,7 @@ def _apply_adam(
     # Compute 1 - beta^step from log(beta), because powers of a beta near 1 lose precision.
     unbias1 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 6)))
     unbias2 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 7)))
+
     for i in range(width):
         gradient = load(grads, g_at + i)
         m = _flush_to_zero(beta1 * load(words, s_at + i) + rest1 * gradient)
@@ -189,8 +200,8 @@ def _ftrl_accumulate(
     """Return FTRL's updated accumulators z and n. Sigma is computed from the rounded n, to keep z unbiased."""
     n_new = min(n + gradient * gradient, _LARGEST)
     # (sqrt(n_new) - sqrt(n)) / alpha, without the cancellation
-    both = np.float32(math.sqrt(n_new)) + np.float32(math.sqrt(n))
-    sigma = (n_new - n) / max(both, _TINY) / alpha
+    sum_of_roots = np.float32(math.sqrt(n_new)) + np.float32(math.sqrt(n))
+    sigma = (n_new - n) / max(sum_of_roots, _TINY) / alpha
     return z + gradient - sigma * weight, n_new
 
 
@@ -203,7 +214,11 @@ def ftrl_step(
     hyper: np.ndarray,
     h_at: Int,
 ) -> tuple[np.float32, np.float32, np.float32]:
-    """Return the new (weight, z, n) of one coordinate after an FTRL-Proximal step."""
+    """Return the new (weight, z, n) of one coordinate after an FTRL-Proximal step.
+
+    The hyperparameters are alpha, beta, l1 and l2, and the new weight is
+    -sign(z) * max(|z| - l1, 0) / ((beta + sqrt(n)) / alpha + l2).
+    """
     alpha = load(hyper, h_at)
     z, n = _ftrl_accumulate(weight, z, n, gradient, alpha)
     denominator = (load(hyper, h_at + 1) + math.sqrt(n)) / alpha + load(hyper, h_at + 3)
@@ -256,6 +271,7 @@ def _apply_group_lasso_ftrl(
     beta = load(hyper, h_at + 1)
     l1 = load(hyper, h_at + 2)
     l2 = load(hyper, h_at + 3)
+
     for i in range(width):
         z, n = _ftrl_accumulate(
             load(words, w_at + i),
@@ -269,6 +285,8 @@ def _apply_group_lasso_ftrl(
         shrunk = max(abs(z) - l1, _ZERO)
         # Store the L1-shrunk -z temporarily in the weights.
         store(words, w_at + i, _ZERO - shrunk if z > _ZERO else shrunk)
+
+    # Shrink the row's norm by the group penalty times sqrt(width), or prune the row.
     norm = math.sqrt(sum_of_squares(words, w_at, width))
     threshold = load(hyper, h_at + 4) * np.float32(math.sqrt(np.float32(width)))
     kept = _ONE - threshold / norm if norm > threshold else _ZERO
@@ -294,6 +312,7 @@ def _init_ftrl(
     h_at: Int,
 ) -> None:
     """Initialize a row's FTRL state so that regularization pulls toward the initial weights, not zero."""
+    # With z = -weight * beta / alpha and no penalties, ftrl_step() reproduces the weight.
     stiffness = load(hyper, h_at + 1) / load(hyper, h_at)
     for i in range(width):
         store(words, s_at + i, _ZERO - stiffness * load(words, w_at + i))

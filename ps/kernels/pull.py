@@ -29,16 +29,20 @@ def pull(
     """Write each feature ID's weights to `out` (float32[n * width]), and return the number of misses.
 
     A missing or expired row reads as its initial value, or as zeros if its feature has an admission policy.
+
+    mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
     width = layout.width
     clock_s = load(t.counters, CLOCK_S)
     missing = 0
+
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.weights_at + width, fids, group, groups, mixed, found)
         if group < STAGES - 1:
             continue
+
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
@@ -47,6 +51,7 @@ def pull(
             if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 copy_floats(out, i * width, t.words, row * layout.stride + layout.weights_at, width)
                 continue
+
             missing += 1
             if has_admission_policy(fid, policies.admit_slot_policy):
                 for column in range(width):

@@ -112,10 +112,12 @@ def push_existing(
     groups = (n + GROUP - 1) // GROUP
     n_missing = 0
     clock_s = load(t.counters, CLOCK_S)
+
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
         if group < STAGES - 1:
             continue
+
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
@@ -123,8 +125,9 @@ def push_existing(
             # The lookups displace the CPU's own prefetches of the gradients.
             prefetch_line(grads, (i + GROUP) * layout.width)
             if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
-                at, count = i * layout.width, np.int64(load(counts, i))
-                update_row(t, layout, policies, row, fid, grads, at, count, now_s, epoch)
+                grad_at = i * layout.width
+                count = np.int64(load(counts, i))
+                update_row(t, layout, policies, row, fid, grads, grad_at, count, now_s, epoch)
             else:
                 store(missing, n_missing, np.int64(i))
                 n_missing += 1
@@ -193,6 +196,7 @@ def push_missing_rows(
     for at in range(n_missing):
         if at + _AHEAD < n_missing:
             prefetch_lines(t, mix64(load(fids, load(missing, at + _AHEAD))))
+
         i = load(missing, at)
         fid = load(fids, i)
         mixed = mix64(fid)
@@ -205,4 +209,5 @@ def push_missing_rows(
             )
         if row >= 0:
             update_row(t, layout, policies, row, fid, grads, i * layout.width, count, now_s, epoch)
+
     grow_index(t, layout.stride // 2, n_missing)

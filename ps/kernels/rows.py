@@ -36,7 +36,8 @@ def copy_floats(
 def copy_row_to_output(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
     """Copy a row to position `place` of the t.out_* arrays."""
     base = row * layout.stride
-    width, state_width = layout.width, layout.state_width
+    width = layout.width
+    state_width = layout.state_width
     store(t.out_fids, place, load(t.keys, row * (layout.stride // 2)))
     store(t.out_seen_s, place, load(t.meta, base + layout.last_seen_at))
     copy_floats(t.out_weights, place * width, t.words, base + layout.weights_at, width)
@@ -47,9 +48,9 @@ def copy_row_to_output(t: TableArrays, layout: RowLayout, row: Int, place: Int) 
 def snapshot_position(t: TableArrays, row: Int) -> Int:
     """Return the index of a table row in the output arrays of the snapshot that is being copied."""
     at = (row >> _BITS) * CUT_WIDTH
-    before = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
+    earlier_rows_mask = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
     place: Int = np.int64(load(t.cut, at + PLACE))
-    return place + np.int64(count_bits(load(t.cut, at + FROZEN) & before))
+    return place + np.int64(count_bits(load(t.cut, at + FROZEN) & earlier_rows_mask))
 
 
 @out_of_line
@@ -109,6 +110,7 @@ def allocate_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.ui
     else:
         row = t.counters[NEXT_ROW]
         t.counters[NEXT_ROW] = row + 1
+
     store(t.keys, row * key_stride, fid)
     # Any epoch but the current one, so that mark_row_dirty() sees a change.
     store(t.meta, row * layout.stride + layout.epoch_at, np.uint32(0))
@@ -124,9 +126,13 @@ def free_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64
     row = remove_entry(t, key_stride, fid, mixed)
     if row >= 0:
         copy_row_before_write(t, layout, row)
+
+        # Prepend the row to the free list, which is linked through the key fields.
         store(t.keys, row * key_stride, np.uint64(t.counters[FREE_HEAD]))
         t.counters[FREE_HEAD] = row
         store(t.meta, row * layout.stride + layout.epoch_at, FREE_EPOCH)
+
+        # Clear its dirty bit.
         word = row >> _BITS
         bit = np.uint64(1) << np.uint64(row & _BIT_MASK)
         store(t.touched, word, load(t.touched, word) & ~bit)

@@ -20,7 +20,7 @@ from trilith.ps.kernels.event_order import (
 )
 from trilith.ps.kernels.intrinsics import load, store
 
-ENTRY = 3
+ENTRY = 3  # words per event, without its sort key
 _HALF = 0xFFFFFF
 
 
@@ -40,10 +40,13 @@ def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -
     """Return the index of the newest history entry at or before (tick, order), or `entries` if none is."""
     n = np.int64(0)
     while n < entries:
-        own = np.int64(load(words, at + ENTRY * n))
-        if own < tick:
+        entry_tick = np.int64(load(words, at + ENTRY * n))
+        if entry_tick < tick:
             break
-        if own == tick and sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n) <= order:
+        if (
+            entry_tick == tick
+            and sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n) <= order
+        ):
             break
         n += 1
     return n
@@ -54,37 +57,48 @@ def next_sort_key(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int
     """Return a sort key that places a new event after the history row's other events with the same time."""
     entries = _entry_capacity(width)
     n = _first_not_after(words, at, entries, tick, last_preceding_key(order))
-    before = np.int64(order)
+    previous_key = np.int64(order)
     if n < entries and np.int64(load(words, at + ENTRY * n)) == tick:
-        known = np.int64(sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n))
-        before = max(before, known)
-    return before if before & LAST_SEQUENCE == LAST_SEQUENCE else before + 1
+        entry_key = np.int64(sort_key_at(words, at + ENTRY * entries + ORDER_WORDS * n))
+        previous_key = max(previous_key, entry_key)
+
+    # Take the next sequence number, unless it would overflow.
+    return previous_key if previous_key & LAST_SEQUENCE == LAST_SEQUENCE else previous_key + 1
 
 
 @inlined
 def insert_history_event(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) -> None:
-    """Insert an event into a history row unless it is a duplicate. A full row drops its oldest event."""
+    """Insert an event into a history row unless it is a duplicate. A full row drops its oldest event.
+
+    The row is words[at:at + width]. `order` is the event's sort key, and `bits` is its value.
+    """
     entries = _entry_capacity(width)
-    orders = at + ENTRY * entries
+    sort_keys_at = at + ENTRY * entries
     place = _first_not_after(words, at, entries, tick, order)
     if place == entries:
         return
+
+    # Look for a duplicate among the entries with the same time and sort key.
     for n in range(place, entries):
         i = at + ENTRY * n
         if (
             np.int64(load(words, i)) != tick
-            or sort_key_at(words, orders + ORDER_WORDS * n) != order
+            or sort_key_at(words, sort_keys_at + ORDER_WORDS * n) != order
         ):
             break
         if read_entry_value(words, i) == bits:
             return
+
+    # Move the older entries back by one, and write the event into the gap.
     i = at + ENTRY * place
-    for j in range(orders - 1, i + ENTRY - 1, -1):
+    for j in range(sort_keys_at - 1, i + ENTRY - 1, -1):
         store(words, j, load(words, j - ENTRY))
     store(words, i, np.uint32(tick))
     store(words, i + 1, np.uint32(bits & _HALF))
     store(words, i + 2, np.uint32(bits >> 24))
-    i = orders + ORDER_WORDS * place
+
+    # Do the same with the sort keys.
+    i = sort_keys_at + ORDER_WORDS * place
     for j in range(at + width - 1, i + ORDER_WORDS - 1, -1):
         store(words, j, load(words, j - ORDER_WORDS))
     write_sort_key(words, i, order)

@@ -110,13 +110,15 @@ def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, val
 @inlined
 def _counter_offsets(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
     """Return the offsets of the four sketch counters that a hash selects for the current time period."""
-    group = _WIDE_GROUP if wide else _NARROW_GROUP
+    group_size = _WIDE_GROUP if wide else _NARROW_GROUP
     at = (line * LINE_BYTES + _HEADER_BYTES) // (2 if wide else 1)
+
+    # Each byte of `choice` selects a cell in one group: byte * group_size // 256.
     choice = np.int64(mixed >> _SHIFT_32)
-    a = at + (((choice & _BYTE_MASK) * group) >> _BYTE)
-    b = at + group + ((((choice >> _BYTE) & _BYTE_MASK) * group) >> _BYTE)
-    c = at + 2 * group + ((((choice >> 2 * _BYTE) & _BYTE_MASK) * group) >> _BYTE)
-    d = at + 3 * group + ((((choice >> 3 * _BYTE) & _BYTE_MASK) * group) >> _BYTE)
+    a = at + (((choice & _BYTE_MASK) * group_size) >> _BYTE)
+    b = at + group_size + ((((choice >> _BYTE) & _BYTE_MASK) * group_size) >> _BYTE)
+    c = at + 2 * group_size + ((((choice >> 2 * _BYTE) & _BYTE_MASK) * group_size) >> _BYTE)
+    d = at + 3 * group_size + ((((choice >> 3 * _BYTE) & _BYTE_MASK) * group_size) >> _BYTE)
     return a, b, c, d
 
 
@@ -138,9 +140,8 @@ def sketch_count(
     half = _HALF_BYTES // (2 if wide else 1)
     a, b, c, d = _counter_offsets(mixed, line, wide)
     count = _min_counter(cells, wide_cells, wide, a, b, c, d)
-    if (
-        behind == 0
-    ):  # otherwise these cells belong to the previous period, and the current one has none
+    # If the line is one period behind, its older half is too old to count.
+    if behind == 0:
         count += _min_counter(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
     return count
 
@@ -169,15 +170,17 @@ def sketch_add(
     half = _HALF_BYTES // (2 if wide else 1)
     a, b, c, d = _counter_offsets(mixed, line, wide)
 
-    before = _min_counter(cells, wide_cells, wide, a, b, c, d)
-    last = _min_counter(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
-    value = before + count
-    if value > ceiling:
-        value = np.int64(ceiling)
-    _raise_to(cells, wide_cells, wide, a, value)
-    _raise_to(cells, wide_cells, wide, b, value)
-    _raise_to(cells, wide_cells, wide, c, value)
-    _raise_to(cells, wide_cells, wide, d, value)
-    if before == 0:
+    current_count = _min_counter(cells, wide_cells, wide, a, b, c, d)
+    previous_count = _min_counter(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
+    new_count = current_count + count
+    if new_count > ceiling:
+        new_count = np.int64(ceiling)
+
+    # A conservative update raises only the cells that are below the new count.
+    _raise_to(cells, wide_cells, wide, a, new_count)
+    _raise_to(cells, wide_cells, wide, b, new_count)
+    _raise_to(cells, wide_cells, wide, c, new_count)
+    _raise_to(cells, wide_cells, wide, d, new_count)
+    if current_count == 0:
         store(clock, KEYS, load(clock, KEYS) + 1)
-    return value + last
+    return new_count + previous_count

@@ -17,6 +17,12 @@ _PRIOR = 10.0
 # The number of score bins, and the bins per unit of log score.
 BINS, _PER_STEP = 1_024, 64.0
 
+# The outcomes of a counter row.
+_VIEW = 0
+_CLICK = 1
+# The row that counts all items together.
+_ALL_ITEMS = 0
+
 
 @kernel
 def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
@@ -46,16 +52,19 @@ def _recent_count(
     last = np.int64(load(rows, at + LAST))
     if last == 0:
         return 0.0
+
     tick = max(tick, last)
     behind = (tick - 1) // panes[0] - (last - 1) // panes[0]
     if behind > 1:
         return 0.0
+
+    # The previous time bucket counts by the share of it that the window still covers.
     i = at + layout.counts_at + 2 * outcome
-    left: float = 1.0 - ((tick - 1) % panes[0]) / panes[0]
+    overlap: float = 1.0 - ((tick - 1) % panes[0]) / panes[0]
     newest = float(load(rows, i))
     if behind == 1:
-        return left * newest
-    return newest + left * float(load(rows, i + 1))
+        return overlap * newest
+    return newest + overlap * float(load(rows, i + 1))
 
 
 @inlined
@@ -90,28 +99,36 @@ def score_by_clicks(
         begin, end = slates[slate], slates[slate + 1]
         if begin == end:
             continue
+
+        # The global CTR has a prior of one click in ten views.
         tick = ticks[begin]
-        clicks = _recent_count(rows, 0, tick, 1, layout, panes)
-        views = _recent_count(rows, 0, tick, 0, layout, panes)
+        clicks = _recent_count(rows, _ALL_ITEMS, tick, _CLICK, layout, panes)
+        views = _recent_count(rows, _ALL_ITEMS, tick, _VIEW, layout, panes)
         if has_before:
-            clicks += _recent_count(before, 0, tick, 1, layout, panes)
-            views += _recent_count(before, 0, tick, 0, layout, panes)
-        usual = (clicks + 1.0) / (max(views, clicks) + 10.0)
+            clicks += _recent_count(before, _ALL_ITEMS, tick, _CLICK, layout, panes)
+            views += _recent_count(before, _ALL_ITEMS, tick, _VIEW, layout, panes)
+        global_rate = (clicks + 1.0) / (max(views, clicks) + 10.0)
+
         for i in range(begin, end):
-            clicks, views = 0.0, 0.0
+            clicks = 0.0
+            views = 0.0
             if places[i] >= 0:
-                clicks = _recent_count(rows, places[i], tick, 1, layout, panes)
-                views = _recent_count(rows, places[i], tick, 0, layout, panes)
+                clicks = _recent_count(rows, places[i], tick, _CLICK, layout, panes)
+                views = _recent_count(rows, places[i], tick, _VIEW, layout, panes)
                 if has_before:
-                    clicks += _recent_count(before, places[i], tick, 1, layout, panes)
-                    views += _recent_count(before, places[i], tick, 0, layout, panes)
-            rate = (clicks + usual * _PRIOR) / (max(views, clicks) + _PRIOR)
+                    clicks += _recent_count(before, places[i], tick, _CLICK, layout, panes)
+                    views += _recent_count(before, places[i], tick, _VIEW, layout, panes)
+            rate = (clicks + global_rate * _PRIOR) / (max(views, clicks) + _PRIOR)
             scores[0, i], scores[1, i] = np.float32(clicks), np.float32(rate)
-            kind = np.int64(clicked[i])
-            histogram[0, kind, _histogram_bin(math.log1p(clicks))] += weights[i]
-            histogram[1, kind, _histogram_bin(math.log(rate) + BINS / _PER_STEP)] += weights[i]
+
+            # The log of a rate is negative, so it is shifted up by the range of the histogram.
+            label = np.int64(clicked[i])
+            histogram[0, label, _histogram_bin(math.log1p(clicks))] += weights[i]
+            histogram[1, label, _histogram_bin(math.log(rate) + BINS / _PER_STEP)] += weights[i]
+
+        # Count the slate only now, so that its clicks do not leak into its own scores.
         for i in range(begin, end):
-            _count_impression(rows, 0, ticks[i], clicked[i], layout, panes)
+            _count_impression(rows, _ALL_ITEMS, ticks[i], clicked[i], layout, panes)
             if places[i] >= 0:
                 _count_impression(rows, places[i], ticks[i], clicked[i], layout, panes)
 
@@ -122,6 +139,6 @@ def _count_impression(
 ) -> None:
     at = row * layout.width
     advance_windows(rows, at, tick, layout, panes)
-    count_outcome(rows, at, tick, 0, layout, panes)
+    count_outcome(rows, at, tick, _VIEW, layout, panes)
     if is_clicked:
-        count_outcome(rows, at, tick, 1, layout, panes)
+        count_outcome(rows, at, tick, _CLICK, layout, panes)

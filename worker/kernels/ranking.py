@@ -7,6 +7,15 @@ import numpy as np
 from trilith.base.arrays import F32, F64, I64, U64, Bool, Int
 from trilith.base.jit.decorators import kernel, with_signature
 
+# The columns that rank_impressions() writes. The three metrics are in units of 1 / unit.
+_IMPRESSIONS = 0
+_WITH_CLICK = 1
+_WITH_BOTH = 2  # 1 if the impression has both clicks and non-clicks
+_AUC_WEIGHT = 3  # the size of such an impression
+_WEIGHTED_AUC = 4
+_NDCG = 5
+_RECIPROCAL_RANK = 6
+
 
 @kernel
 def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None:
@@ -15,7 +24,8 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
     keys: uint64[n], sorted. places: int64[n], stream positions, ascending within a key. The examples of an
         impression have the same key and are fewer than `reach` positions apart.
     """
-    number, first = np.int64(-1), np.int64(0)
+    number = np.int64(-1)
+    first = np.int64(0)
     for i in range(keys.shape[0]):
         if i == 0 or keys[i] != keys[i - 1] or places[i] - first >= reach:
             number += 1
@@ -36,43 +46,63 @@ def rank_impressions(
     k = ideal.shape[0] - 1
     for i in range(begins.shape[0] - 1):
         begin, end = begins[i], begins[i + 1]
-        n, clicks = end - begin, np.int64(0)
+        n = end - begin
+        clicks = np.int64(0)
         for at in range(begin, end):
             clicks += clicked[at]
-        sums[i, 0] = 1
+        sums[i, _IMPRESSIONS] = 1
         if clicks == 0:
             continue
+
         # Twice the number of correctly ordered (click, non-click) pairs, plus the tied pairs.
         won = np.int64(0)
-        gain, reciprocal = 0.0, 0.0
-        found, at = np.int64(0), begin
+        dcg = 0.0
+        reciprocal = 0.0
+        clicks_above = np.int64(0)
+        at = begin
         while at < end:
-            tied = at + 1
-            while tied < end and scores[tied] == scores[at]:
-                tied += 1
-            size, own = tied - at, np.int64(0)
-            for other in range(at, tied):
-                own += clicked[other]
-            if own > 0:
+            # Take the next run of equal scores, [at, tie_end).
+            tie_end = at + 1
+            while tie_end < end and scores[tie_end] == scores[at]:
+                tie_end += 1
+            tie_size = tie_end - at
+            tie_clicks = np.int64(0)
+            for other in range(at, tie_end):
+                tie_clicks += clicked[other]
+
+            if tie_clicks > 0:
                 above = at - begin
-                won += own * (2 * (end - tied - (clicks - found - own)) + size - own)
-                gain += own * (ideal[min(above + size, k)] - ideal[min(above, k)]) / size
-                if found == 0:
+
+                # Each of its clicks beats the non-clicks below the run, and ties with those in it.
+                won += tie_clicks * (
+                    2 * (end - tie_end - (clicks - clicks_above - tie_clicks))
+                    + tie_size
+                    - tie_clicks
+                )
+
+                # Each click gets the mean discount of the run's positions.
+                dcg += (
+                    tie_clicks * (ideal[min(above + tie_size, k)] - ideal[min(above, k)]) / tie_size
+                )
+                if clicks_above == 0:
                     # The first click can be at any position that leaves space for the other clicks.
-                    left = 1.0
-                    for place in range(size - own + 1):
-                        share = left * own / (size - place)
-                        reciprocal += share / (above + place + 1)
-                        left -= share
-            found += own
-            at = tied
-        sums[i, 1] = 1
-        sums[i, 5] = np.int64(np.rint(gain / ideal[min(clicks, k)] * unit))
-        sums[i, 6] = np.int64(np.rint(reciprocal * unit))
+                    p_no_click_yet = 1.0
+                    for place in range(tie_size - tie_clicks + 1):
+                        p_first_click = p_no_click_yet * tie_clicks / (tie_size - place)
+                        reciprocal += p_first_click / (above + place + 1)
+                        p_no_click_yet -= p_first_click
+            clicks_above += tie_clicks
+            at = tie_end
+
+        sums[i, _WITH_CLICK] = 1
+        sums[i, _NDCG] = np.int64(np.rint(dcg / ideal[min(clicks, k)] * unit))
+        sums[i, _RECIPROCAL_RANK] = np.int64(np.rint(reciprocal * unit))
         if clicks < n:
-            sums[i, 2] = 1
-            sums[i, 3] = n
-            sums[i, 4] = np.int64(np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit))
+            sums[i, _WITH_BOTH] = 1
+            sums[i, _AUC_WEIGHT] = n
+            sums[i, _WEIGHTED_AUC] = np.int64(
+                np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit)
+            )
 
 
 @with_signature(matrices="others sums")
@@ -86,18 +116,23 @@ def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, su
     """
     for i in range(begins.shape[0] - 1):
         begin, end = begins[i], begins[i + 1]
-        n, clicks = end - begin, np.int64(0)
+        n = end - begin
+        clicks = np.int64(0)
         for at in range(begin, end):
             clicks += clicked[at]
         if clicks == 0 or clicks == n or np.isnan(others[begin, 0]):
             continue
+
         sums[i, 0] = n
         for k in range(others.shape[1]):
+            # A correctly ordered (click, non-click) pair counts 2, and a tie counts 1.
             won = np.int64(0)
             for at in range(begin, end):
                 if clicked[at]:
-                    own = others[at, k]
+                    click_score = others[at, k]
                     for other in range(begin, end):
                         if not clicked[other]:
-                            won += 2 * (own > others[other, k]) + (own == others[other, k])
+                            won += 2 * (click_score > others[other, k]) + (
+                                click_score == others[other, k]
+                            )
             sums[i, 1 + k] = np.int64(np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit))

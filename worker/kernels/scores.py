@@ -10,6 +10,35 @@ from trilith.base.arrays import F64, I64, Bool, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load, store
 
+# The state of add_running_rate() holds five averages. Each starts with its weight, which these fields follow.
+_LABEL_SUM = 1
+_OFFSET = 2  # from the mean of all labels
+_PRODUCTS = 3  # the sum of offset * (label - mean)
+_SQUARES = 4  # the sum of offset^2
+_FIELDS = 5
+# The positions of the slowest moving average, and of the average of all labels.
+_SLOWEST = 3 * _FIELDS
+_OVERALL = 4 * _FIELDS
+_OVERALL_SUM = _OVERALL + _LABEL_SUM
+_STATE_WIDTH = 5 * _FIELDS
+
+# The slope follows the last 4,000 examples.
+_SLOPE_DECAY = 0.99975
+# A slope below 1 keeps a run of equal labels from moving the baseline to 0 or 1.
+_MOST_BINARY_SLOPE = 0.98
+
+# The indices of its `sums`.
+(
+    _EXAMPLES,
+    _WEIGHT,
+    _SQUARED_WEIGHTS,
+    _BASELINE_LOSS,
+    _MODEL_LOSS,
+    _SQUARED_GAINS,
+    _BASELINE_ERROR,
+    _MEAN_ERROR,
+) = range(8)
+
 
 @kernel
 def add_scores(
@@ -36,38 +65,44 @@ def add_scores(
         weights, `losses` and `predictions` get only the fractional parts, and `weighted` (int64[3 * n_rows])
         gets their integer parts and the number of positives.
     """
-    scale = n_bins / (2.0 * limit)
+    bins_per_logit = n_bins / (2.0 * limit)
     n_rows = examples.shape[0]
-    whole = np.int64(unit)
+    units_per_one = np.int64(unit)
     for i in range(logits.shape[0]):
         row = load(rows, i) if rows.shape[0] > 0 else np.int64(0)
         logit = load(logits, i)
         positive = labels[i]
+
         # exp(-|z|) gives both loss and probability: log(1 + exp(z)) = max(z, 0) + log1p(exp(-|z|)).
         small = math.exp(-abs(logit))
-        against = -logit if positive else logit
-        loss = max(against, 0.0) + math.log1p(small)
+        wrong_logit = -logit if positive else logit
+        loss = max(wrong_logit, 0.0) + math.log1p(small)
         probability = (1.0 if logit >= 0.0 else small) / (1.0 + small)
-        cell = 2 * row * n_bins + min(np.int64((logit + limit) * scale), n_bins - 1)
+
+        cell = 2 * row * n_bins + min(np.int64((logit + limit) * bins_per_logit), n_bins - 1)
         if positive:
             cell += n_bins
-        lost = np.int64(np.rint(loss * unit))
-        predicted = np.int64(np.rint(probability * unit))
+
+        # Fixed-point sums do not depend on the order of the examples.
+        loss_units = np.int64(np.rint(loss * unit))
+        prediction_units = np.int64(np.rint(probability * unit))
         count = np.int64(1)
         if weights.shape[0] > 0:
             count = load(weights, i)
             weight = count / weight_unit
-            lost = np.int64(np.rint(lost * weight))
-            predicted = np.int64(np.rint(predicted * weight))
-            store(weighted, row, load(weighted, row) + lost // whole)
+            loss_units = np.int64(np.rint(loss_units * weight))
+            prediction_units = np.int64(np.rint(prediction_units * weight))
+            store(weighted, row, load(weighted, row) + loss_units // units_per_one)
             at = n_rows + row
-            store(weighted, at, load(weighted, at) + predicted // whole)
+            store(weighted, at, load(weighted, at) + prediction_units // units_per_one)
             at += n_rows
             store(weighted, at, load(weighted, at) + np.int64(positive))
-            lost, predicted = lost % whole, predicted % whole
+            loss_units = loss_units % units_per_one
+            prediction_units = prediction_units % units_per_one
+
         store(examples, row, load(examples, row) + 1)
-        store(losses, row, load(losses, row) + lost)
-        store(predictions, row, load(predictions, row) + predicted)
+        store(losses, row, load(losses, row) + loss_units)
+        store(predictions, row, load(predictions, row) + prediction_units)
         store(histogram, cell, load(histogram, cell) + count)
 
 
@@ -83,34 +118,55 @@ def add_running_rate(
     """
     mean = baseline = 0.0
     for i in range(labels.shape[0]):
-        label, weight = labels[i], weights[i]
+        label = labels[i]
+        weight = weights[i]
+
+        # At each new slate, choose the average that saves the most squared error: slope * products.
         if i == 0 or slates[i] != slates[i - 1]:
-            mean = baseline = state[21] / state[20] if state[20] > 0 else label
-            best = 0.0
-            for k in range(0, 20, 5):
-                state[k + 2] = state[k + 1] / state[k] - mean if state[k] > 0 else 0.0
-                slope = min(state[k + 3] / (state[k + 4] + 1e-300), 0.98 if binary else 1.0)
-                if slope > 0 and slope * state[k + 3] > best:
-                    best, baseline = slope * state[k + 3], mean + slope * state[k + 2]
-        error, rate = (label - baseline) ** 2, 1.0
-        loss, own = error, (label - predictions[i]) ** 2
+            mean = baseline = (
+                state[_OVERALL_SUM] / state[_OVERALL] if state[_OVERALL] > 0 else label
+            )
+            best_saving = 0.0
+            for k in range(0, _OVERALL, _FIELDS):
+                state[k + _OFFSET] = (
+                    state[k + _LABEL_SUM] / state[k] - mean if state[k] > 0 else 0.0
+                )
+                slope = min(
+                    state[k + _PRODUCTS] / (state[k + _SQUARES] + 1e-300),
+                    _MOST_BINARY_SLOPE if binary else 1.0,
+                )
+                if slope > 0 and slope * state[k + _PRODUCTS] > best_saving:
+                    best_saving = slope * state[k + _PRODUCTS]
+                    baseline = mean + slope * state[k + _OFFSET]
+
+        # The loss is the squared error, or the log loss for binary labels.
+        error = (label - baseline) ** 2
+        rate = 1.0
+        baseline_loss = error
+        model_loss = (label - predictions[i]) ** 2
         if binary:
-            smoothed = (baseline * sums[0] + 0.5) / (sums[0] + 1)
-            loss = -math.log(smoothed if label else 1 - smoothed)
-            own = -math.log(max(predictions[i] if label else 1 - predictions[i], 1e-7))
-        for k in range(0, 25, 5):
+            smoothed = (baseline * sums[_EXAMPLES] + 0.5) / (sums[_EXAMPLES] + 1)
+            baseline_loss = -math.log(smoothed if label else 1 - smoothed)
+            model_loss = -math.log(max(predictions[i] if label else 1 - predictions[i], 1e-7))
+
+        # Update the averages, which forget at the rates 1, 1/8, 1/64, 1/512 and 0.
+        for k in range(0, _STATE_WIDTH, _FIELDS):
             state[k] = state[k] * (1 - rate) + weight
-            state[k + 1] = state[k + 1] * (1 - rate) + weight * label
-            # The slope follows the last 4,000 examples.
-            state[k + 3] = state[k + 3] * 0.99975 + weight * state[k + 2] * (label - mean)
-            state[k + 4] = state[k + 4] * 0.99975 + weight * state[k + 2] ** 2
-            rate = rate / 8 if k < 15 else 0.0
-        gain = loss - own
-        sums[0] += 1
-        sums[1] += weight
-        sums[2] += weight * weight
-        sums[3] += weight * loss
-        sums[4] += weight * own
-        sums[5] += (weight * gain) ** 2
-        sums[6] += weight * error
-        sums[7] += weight * (label - mean) ** 2
+            state[k + _LABEL_SUM] = state[k + _LABEL_SUM] * (1 - rate) + weight * label
+            state[k + _PRODUCTS] = state[k + _PRODUCTS] * _SLOPE_DECAY + (
+                weight * state[k + _OFFSET] * (label - mean)
+            )
+            state[k + _SQUARES] = (
+                state[k + _SQUARES] * _SLOPE_DECAY + weight * state[k + _OFFSET] ** 2
+            )
+            rate = rate / 8 if k < _SLOWEST else 0.0
+
+        gain = baseline_loss - model_loss
+        sums[_EXAMPLES] += 1
+        sums[_WEIGHT] += weight
+        sums[_SQUARED_WEIGHTS] += weight * weight
+        sums[_BASELINE_LOSS] += weight * baseline_loss
+        sums[_MODEL_LOSS] += weight * model_loss
+        sums[_SQUARED_GAINS] += (weight * gain) ** 2
+        sums[_BASELINE_ERROR] += weight * error
+        sums[_MEAN_ERROR] += weight * (label - mean) ** 2

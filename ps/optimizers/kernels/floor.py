@@ -1,4 +1,9 @@
-"""The kernel of model.stages.floor, which compares a model with the running base rate (docs/design/optimizers.md#floor)."""
+"""The kernel of model.stages.floor, which compares a model with the running base rate (docs/design/optimizers.md#floor).
+
+While the base rate predicts better than the model, the floor is engaged, and shrinks predictions toward it:
+
+    logit(shrunk) = logit(rate) + slope * (logit(prediction) - logit(rate))
+"""
 
 import math
 
@@ -15,6 +20,7 @@ PREDICTION, LABEL, WEIGHT, JOINED = range(4)
 _ENGAGING_ODDS, _LEAST_ODDS, _MOST_ODDS = np.array([20, 1e-30, 1e6], np.float32)
 # A model loses to the base rate if its best slope is below 0.5. A positive slope keeps the ranking.
 _FIRST_SLOPE, _LEAST_SLOPE, _FIRST_CURVATURE, _MOST_CURVATURE = 0.25, 0.01, 16.0, 500.0
+# The base rate averages about _HORIZON labels at most. Probabilities are clamped to [_LEAST, _MOST].
 _ONE, _HORIZON, _LEAST, _MOST = np.array([1, 1e6, 1e-12, 1 - 1e-7], np.float32)
 
 
@@ -22,32 +28,50 @@ _ONE, _HORIZON, _LEAST, _MOST = np.array([1, 1e6, 1e-12, 1 - 1e-7], np.float32)
 @gil_kernel
 def train_floor(state: F32, samples: F32) -> None:
     """Correct each prediction of `samples` (float32[4, n]) in place, and then train `state` on its label."""
-    count, mean, odds = state[COUNT], state[RATE], state[ODDS]
+    count = state[COUNT]
+    mean = state[RATE]
+    odds = state[ODDS]
+
     for i in range(samples.shape[1]):
+        # Examples that are predicted together share a rate and slope, so none sees another's label.
         if not (i and samples[JOINED, i]):
-            rate, slope = min(max(mean, _LEAST), _MOST), state[SLOPE]
+            rate = min(max(mean, _LEAST), _MOST)
+            slope = state[SLOPE]
         if math.isnan(samples[PREDICTION, i]):
             continue
-        label, weight = samples[LABEL, i], samples[WEIGHT, i]
-        own = min(max(samples[PREDICTION, i], _LEAST), _MOST)
+        label = samples[LABEL, i]
+        weight = samples[WEIGHT, i]
+        prediction = min(max(samples[PREDICTION, i], _LEAST), _MOST)
+
+        # Shrink the prediction, and fit the slope to the label.
         if slope < _ONE or state[CURVATURE]:
-            against = (_ONE - rate) / rate
-            distance = math.log(own / (_ONE - own) * against)
-            shrunk = _ONE / (_ONE + against * math.exp(-slope * distance))
+            inverse_rate_odds = (_ONE - rate) / rate
+            logit_gap = math.log(prediction / (_ONE - prediction) * inverse_rate_odds)
+            shrunk = _ONE / (_ONE + inverse_rate_odds * math.exp(-slope * logit_gap))
             samples[PREDICTION, i] = shrunk if slope < _ONE else samples[PREDICTION, i]
             if state[CURVATURE]:  # one online Newton step, linearized at `slope`
-                added = weight * shrunk * (_ONE - shrunk) * distance * distance
-                pull = weight * (label - shrunk) * distance + added * (slope - state[SLOPE])
-                step = pull / (state[CURVATURE] + added)
+                added_curvature = weight * shrunk * (_ONE - shrunk) * logit_gap * logit_gap
+                descent = weight * (label - shrunk) * logit_gap + added_curvature * (
+                    slope - state[SLOPE]
+                )
+                step = descent / (state[CURVATURE] + added_curvature)
                 state[SLOPE] = min(max(state[SLOPE] + step, _LEAST_SLOPE), 1.0)
-                state[CURVATURE] = min(state[CURVATURE] + added, _MOST_CURVATURE)
-        ratio = (_ONE - label - rate) / (_ONE - label - own)
-        odds *= ratio if weight == _ONE else math.exp(weight * math.log(ratio))
+                state[CURVATURE] = min(state[CURVATURE] + added_curvature, _MOST_CURVATURE)
+
+        # The ratio is rate / prediction for a positive, and (1 - rate) / (1 - prediction) for a negative.
+        likelihood_ratio = (_ONE - label - rate) / (_ONE - label - prediction)
+        odds *= (
+            likelihood_ratio if weight == _ONE else math.exp(weight * math.log(likelihood_ratio))
+        )
         odds = min(max(odds, _LEAST_ODDS), _MOST_ODDS)
+
+        # Release or engage the floor.
         if odds < _ONE:
             state[SLOPE], state[CURVATURE] = 1.0, 0.0
         elif odds > _ENGAGING_ODDS and not state[CURVATURE]:
             state[SLOPE], state[CURVATURE] = _FIRST_SLOPE, _FIRST_CURVATURE
+
         mean += weight / (count + weight) * (label - mean)
         count = min(count + weight, _HORIZON)
+
     state[COUNT], state[RATE], state[ODDS] = count, mean, odds

@@ -6,6 +6,8 @@ a negative weight. Single values wait in a sorted buffer, so that many share the
 
 A sketch is float32[SKETCH_WIDTH]: the numbers of points and of buffered values, the phase of thinning, the
 points as (value, weight) pairs, and the buffer. All zeros is the empty sketch.
+
+In the functions below, point i has the value points[2 * i] and the signed weight points[2 * i + 1].
 """
 
 from __future__ import annotations
@@ -52,26 +54,30 @@ def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
     """
     for i in range(len(rows)):
         out[0, i] = len(values) / len(rows)
+
     for begin in range(0, len(rows), BLOCK):
         block = rows[begin : begin + BLOCK]
         for c in range(len(columns)):
-            own, column = out[1 + c, begin:], np.uint64(columns[c])
+            sample = out[1 + c, begin:]
+            column = np.uint64(columns[c])
             for i in range(len(block)):
-                own[i] = values[np.uint64(block[i]), column]
+                sample[i] = values[np.uint64(block[i]), column]
     for c in range(len(columns)):
-        own = out[1 + c]
+        sample = out[1 + c]
         for i in range(len(rows)):
-            x = own[i]
-            own[i] = MISSING if x != x else min(max(x, -_LARGEST), _LARGEST)
+            x = sample[i]
+            sample[i] = MISSING if x != x else min(max(x, -_LARGEST), _LARGEST)
 
 
 @inlined
 def _append_point(points: F64, n: Int, value: float, weight: float) -> Int:
     """Append a point, or add its weight to an equal last point. Return the number of points."""
     if n and points[2 * n - 2] == value:
-        last = points[2 * n - 1]
-        both = abs(last) + abs(weight)
-        points[2 * n - 1] = both if max(last, weight) > 0 else -both
+        last_weight = points[2 * n - 1]
+        total_weight = abs(last_weight) + abs(weight)
+
+        # The result is exact (positive) if either point is.
+        points[2 * n - 1] = total_weight if max(last_weight, weight) > 0 else -total_weight
         return n
     points[2 * n], points[2 * n + 1] = value, weight
     return n + 1
@@ -109,45 +115,69 @@ def _points_from_quantiles(quantiles: F32, shares: F64, count: float, points: F6
 @inlined
 def _compress_points(points: F64, n: Int, total: float, coarseness: float) -> Int:
     """Replace runs of light points with their means, in place. Return the number of points."""
-    size, begin, before = 0, 0, 0.0
+    size = 0
+    begin = 0
+    weight_before = 0.0
     while begin < n:
-        value, signed = points[2 * begin], points[2 * begin + 1]
-        weight, moment, end = abs(signed), 0.0, begin + 1
+        value = points[2 * begin]
+        signed_weight = points[2 * begin + 1]
+        weight = abs(signed_weight)
+        moment = 0.0
+        end = begin + 1
+
+        # Extend the run while its weight is at most coarseness * sqrt(rank * (total - rank)). `moment` is the
+        # weighted sum of the distances from the run's first value.
         while end < n:
-            more = abs(points[2 * end + 1])
-            both = weight + more
-            rank = before + 0.5 * both
-            if both * both > coarseness * coarseness * rank * (total - rank):
+            next_weight = abs(points[2 * end + 1])
+            joint_weight = weight + next_weight
+            rank = weight_before + 0.5 * joint_weight
+            if joint_weight * joint_weight > coarseness * coarseness * rank * (total - rank):
                 break
-            weight, moment = both, moment + more * (points[2 * end] - value)
+            weight = joint_weight
+            moment = moment + next_weight * (points[2 * end] - value)
             end += 1
+
         points[2 * size] = value + moment / weight
-        points[2 * size + 1] = signed if end == begin + 1 else -weight
-        size, begin, before = size + 1, end, before + weight
+        points[2 * size + 1] = signed_weight if end == begin + 1 else -weight
+        size = size + 1
+        begin = end
+        weight_before = weight_before + weight
     return size
 
 
 @inlined
 def _read_quantiles(points: F64, n: Int, total: float, shares: F64, out: F32) -> None:
     """Interpolate quantiles. An exact point covers its whole range of ranks, and a mean only the middle."""
-    j, before, last_rank, last = 0, 0.0, 0.0, points[0]
+    j = 0
+    weight_before = 0.0
+    last_rank = 0.0
+    last_value = points[0]
     for i in range(n):
-        value, signed = points[2 * i], points[2 * i + 1]
-        first_rank = before - 0.5 * min(signed, 0.0)
-        end_rank = first_rank + max(signed, 0.0)
+        value = points[2 * i]
+        signed_weight = points[2 * i + 1]
+        first_rank = weight_before - 0.5 * min(signed_weight, 0.0)
+        end_rank = first_rank + max(signed_weight, 0.0)
+
+        # A quantile in the gap before this point is interpolated from the previous point.
         while j < len(shares) and shares[j] * total <= end_rank:
-            short = first_rank - shares[j] * total
+            rank_gap = first_rank - shares[j] * total
             out[j] = (
-                value - (value - last) * short / (first_rank - last_rank) if short > 0 else value
+                value - (value - last_value) * rank_gap / (first_rank - last_rank)
+                if rank_gap > 0
+                else value
             )
             j += 1
-        before, last_rank, last = before + abs(signed), end_rank, value
+        weight_before = weight_before + abs(signed_weight)
+        last_rank = end_rank
+        last_value = value
+
     for rest in range(j, len(shares)):
-        out[rest] = last
+        out[rest] = last_value
 
 
 @inlined
 def _buffer_values(sketch: F32, values: F32) -> None:
+    """Insert values into the sketch's sorted buffer, which must have space for them."""
     n = np.int64(sketch[_N_BUFFERED])
     for i in range(len(values)):
         at = _BUFFER_AT + n + i
@@ -160,6 +190,7 @@ def _buffer_values(sketch: F32, values: F32) -> None:
 
 @inlined
 def _store_points(points: F64, n: Int, total: float, scale: float, sketch: F32) -> None:
+    """Store the points that are not negligible, with their weights times `scale`, and empty the buffer."""
     size = 0
     for i in range(n):
         if abs(points[2 * i + 1]) > _NEGLIGIBLE * total:
@@ -183,41 +214,57 @@ def merge_samples(
     scratch: float64[2, 2 * (POINTS + BUFFERED + m)]. The first row of the other arrays belongs to no column.
     """
     weight = np.float64(samples[0, 0])
-    points, other = scratch[0], scratch[1]
+    points = scratch[0]
+    other = scratch[1]
     for c in range(1, len(samples)):
+        # Drop the missing values, which sort last.
         m = samples.shape[1]
         while m and samples[c, m - 1] >= MISSING:
             m -= 1
         if not m:
             continue
-        values, sketch, count = samples[c, :m], sketches[c], np.float64(quantiles[c, 0])
+
+        # A few unweighted values only go to the buffer.
+        values = samples[c, :m]
+        sketch = sketches[c]
+        count = np.float64(quantiles[c, 0])
         n: Int = np.int64(sketch[_N_POINTS])
         buffered = np.int64(sketch[_N_BUFFERED])
         if weight == 1 and buffered + m <= min(BUFFERED, _LAG * count):
             _buffer_values(sketch, values)
             continue
+
+        # Load the points, and merge the buffer into them.
         for i in range(2 * n):
             points[i] = sketch[_POINTS_AT + i]
         if not n and count > 0:
             n = _points_from_quantiles(quantiles[c, 1:], shares, count, points)
-        merged, spare = points, other
+        source = points
+        result = other
         if buffered:
             n = _merge_points(
                 points, n, sketch[_BUFFER_AT : _BUFFER_AT + buffered], np.int64(1), 1.0, other
             )
-            merged, spare = other, points
-        stride, phase = np.int64(1), np.float64(sketch[_PHASE]) % 1.0
+            source = other
+            result = points
+
+        # Merge the sample, thinned if the sketch is mature.
+        stride = np.int64(1)
+        phase = np.float64(sketch[_PHASE]) % 1.0
         if m >= 2 * _THINNED and count >= _MATURE * weight * m:
             stride = np.int64(min(m // _THINNED, _LONGEST_STRIDE))
             sketch[_PHASE] = phase + _GOLDEN
-        n = _merge_points(merged, n, values[np.int64(phase * stride) :], stride, weight, spare)
+        n = _merge_points(source, n, values[np.int64(phase * stride) :], stride, weight, result)
+
+        # Compress ever more coarsely until the points fit.
         total = 0.0
         for i in range(n):
-            total += abs(spare[2 * i + 1])
+            total += abs(result[2 * i + 1])
         coarseness = _COARSENESS
         while n > POINTS:
-            n = _compress_points(spare, n, total, coarseness)
+            n = _compress_points(result, n, total, coarseness)
             coarseness *= 1.25
-        _read_quantiles(spare, n, total, shares, quantiles[c, 1:])
+
+        _read_quantiles(result, n, total, shares, quantiles[c, 1:])
         quantiles[c, 0] = min(total, horizon)
-        _store_points(spare, n, total, min(horizon / total, 1.0), sketch)
+        _store_points(result, n, total, min(horizon / total, 1.0), sketch)

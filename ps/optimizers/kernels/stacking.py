@@ -1,4 +1,8 @@
-"""Kernels that apply and fit the stacked regression of ps.optimizers.stacking."""
+"""Kernels that apply and fit the stacked regression of ps.optimizers.stacking.
+
+Each term adds weight * (x - mean) to a logit. For a linear term, x is the clamped logit or input. For a
+stump, x is 1 if its input exceeds its threshold, and else 0. A missing input adds nothing.
+"""
 
 from __future__ import annotations
 
@@ -23,28 +27,34 @@ _ZERO, _ONE = np.float32(0), np.float32(1)
 
 @inlined
 def _add_terms(by_column: F32, columns: I64, terms: F32, logits: F32) -> None:
-    stumps = INPUTS + len(columns)
+    """Add all terms to `logits` in place. Input j of example i is by_column[columns[j], i], or NaN if missing."""
+    first_stump = INPUTS + len(columns)
     for i in range(len(logits)):
         bounded = min(max(logits[i], -LARGEST_LOGIT), LARGEST_LOGIT)
         logits[i] += terms[INTERCEPT, WEIGHT] + terms[LOGIT, WEIGHT] * (
             bounded - terms[LOGIT, MEAN]
         )
+
     for term in range(INPUTS, len(terms)):
-        weight, mean = terms[term, WEIGHT], terms[term, MEAN]
+        weight = terms[term, WEIGHT]
+        mean = terms[term, MEAN]
         if weight == _ZERO:
             continue
-        if term < stumps:
+        if term < first_stump:
             column = np.uint64(columns[term - INPUTS])
             for i in range(len(logits)):
                 x = by_column[column, i]
                 centered = min(max(x, -LARGEST_INPUT), LARGEST_INPUT) - mean
                 logits[i] += weight * (centered if x == x else _ZERO)
-        elif INPUTS <= terms[term, INPUT] < stumps:
+        elif INPUTS <= terms[term, INPUT] < first_stump:
             column = np.uint64(columns[np.int64(terms[term, INPUT]) - INPUTS])
             threshold = terms[term, THRESHOLD]
-            above, below = weight * (_ONE - mean), -weight * mean
+            above = weight * (_ONE - mean)
+            below = -weight * mean
             for i in range(len(logits)):
                 x = by_column[column, i]
+
+                # NaN fails both comparisons.
                 logits[i] += above * np.float32(x > threshold) + below * np.float32(x <= threshold)
 
 
@@ -77,21 +87,23 @@ def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -
     examples: float32[3 + k, any], of which n columns from `begin` on are read. Row 1 + i feeds row i of `terms`.
     """
     for at in range(len(rows)):
-        term, own = terms[rows[at]], out[at]
-        mean, threshold = term[MEAN], term[THRESHOLD]
-        if rows[at] < len(examples) - 1:
+        term = terms[rows[at]]
+        out_row = out[at]
+        mean = term[MEAN]
+        threshold = term[THRESHOLD]
+        if rows[at] < len(examples) - 1:  # a linear term
             values = examples[1 + rows[at], begin:]
-            for i in range(len(own)):
+            for i in range(len(out_row)):
                 centered = min(max(values[i], -LARGEST_INPUT), LARGEST_INPUT) - mean
-                own[i] = centered if values[i] != MISSING else _ZERO
-        elif INPUTS <= term[INPUT] < len(examples) - 1:
+                out_row[i] = centered if values[i] != MISSING else _ZERO
+        elif INPUTS <= term[INPUT] < len(examples) - 1:  # a stump in use
             values = examples[1 + np.int64(term[INPUT]), begin:]
-            for i in range(len(own)):
+            for i in range(len(out_row)):
                 centered = np.float32(values[i] > threshold) - mean
-                own[i] = centered if values[i] != MISSING else _ZERO
+                out_row[i] = centered if values[i] != MISSING else _ZERO
         else:
-            for i in range(len(own)):
-                own[i] = _ZERO
+            for i in range(len(out_row)):
+                out_row[i] = _ZERO
 
 
 @with_signature(matrices="values thresholds out")
@@ -99,12 +111,13 @@ def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -
 def write_bins(values: F32, thresholds: F32, out: U8) -> None:
     """Count the thresholds (float32[k, t]) below each of `values` (float32[k, n]). MISSING gets the bin t + 1."""
     for row in range(len(values)):
-        own, given = out[row], values[row]
-        for i in range(len(own)):
-            own[i] = np.uint8(given[i] == MISSING) * np.uint8(thresholds.shape[1] + 1)
+        bins = out[row]
+        inputs = values[row]
+        for i in range(len(bins)):
+            bins[i] = np.uint8(inputs[i] == MISSING) * np.uint8(thresholds.shape[1] + 1)
         for threshold in thresholds[row]:
-            for i in range(len(own)):
-                own[i] += np.uint8((given[i] > threshold) & (given[i] != MISSING))
+            for i in range(len(bins)):
+                bins[i] += np.uint8((inputs[i] > threshold) & (inputs[i] != MISSING))
 
 
 @with_signature(matrices="bins out")

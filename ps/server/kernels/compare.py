@@ -22,7 +22,12 @@ def compare_rows(
     numbers: I64,
     differs: Bool,
 ) -> None:
-    """Write each ID's row number (negative if none), and compare the bits of the first len(seen_s) rows."""
+    """Write each ID's row number (negative if none), and compare the bits of the first len(seen_s) rows.
+
+    seen_s, weights, state: The saved rows, with floats viewed as uint32.
+    mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
+    numbers, differs: The outputs. differs[i] is left unchanged if fids[i] has no row.
+    """
     groups = (fids.shape[0] + GROUP - 1) // GROUP
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
@@ -31,10 +36,17 @@ def compare_rows(
             row = numbers[i] = verified_row(t, layout.stride // 2, fids, i, mixed, found)
             if row < 0 or i >= seen_s.shape[0]:
                 continue
-            at, width, state_width = row * layout.stride, layout.width, layout.state_width
-            bits = load(t.meta, at + layout.last_seen_at) ^ load(seen_s, i)
+
+            at = row * layout.stride
+            width = layout.width
+            state_width = layout.state_width
+            differing_bits = load(t.meta, at + layout.last_seen_at) ^ load(seen_s, i)
             for k in range(width):
-                bits |= load(t.meta, at + layout.weights_at + k) ^ load(weights, i * width + k)
+                differing_bits |= load(t.meta, at + layout.weights_at + k) ^ load(
+                    weights, i * width + k
+                )
             for k in range(state_width):
-                bits |= load(t.meta, at + layout.state_at + k) ^ load(state, i * state_width + k)
-            differs[i] = bits != 0
+                differing_bits |= load(t.meta, at + layout.state_at + k) ^ load(
+                    state, i * state_width + k
+                )
+            differs[i] = differing_bits != 0

@@ -32,13 +32,20 @@ def write_dot_products(grads: F32, rows: F32, width: Int, out: F32) -> None:
 
 @kernel
 def compensate(grads: F32, rows: F32, width: Int, counts: U32, pulled: F32, fields: Int) -> None:
-    """Overwrite the current rows with the corrected gradients. `pulled` is from write_dot_products() on the old rows."""
+    """Overwrite the current rows with the corrected gradients. `pulled` is from write_dot_products() on the old rows.
+
+    A gradient g becomes g * (1 + fields * share * moved), where moved = dot(g, current row - pulled row).
+    `share` caps the curvature estimate g[0]^2 at the maximum for the row's counts[i] examples.
+    """
     for i in range(counts.shape[0]):
         at = i * width
-        moved, error = _dot(grads, rows, at, width) - load(pulled, i), load(grads, at)
+        moved = _dot(grads, rows, at, width) - load(pulled, i)
+        error = load(grads, at)
+
         # If all errors have one sign, the squared gradient overestimates the curvature.
         share = min(_MOST_CURVATURE * np.float32(load(counts, i)) / (error * error), _ONE)
         factor = _ONE + np.float32(fields) * share * moved
         factor = _ONE if np.isnan(factor) else min(max(factor, _LEAST_FACTOR), _MOST_FACTOR)
+
         for j in range(at, at + width):
             store(rows, j, load(grads, j) * factor)

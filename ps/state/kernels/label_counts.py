@@ -1,4 +1,7 @@
-"""The kernel that adds label counts to a table of bounded size."""
+"""The kernel that adds label counts to a table of bounded size.
+
+A row holds the number of examples, then each label's total weight and weight of positives.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,10 @@ MOST_RARE = 1_024.0
 # The limit for all its examples, at which float32 still counts them accurately.
 MOST_EXAMPLES = 2.0**20
 
+# The offsets of the first label's sums in a row.
+_TOTAL = 1
+_POSITIVES = 2
+
 
 @kernel
 def add_counts(
@@ -37,7 +44,8 @@ def add_counts(
     found: I64,
 ) -> None:
     """Apply LabelCounts.merge() to the rows of `fids`. `removed` needs space for three more IDs for each."""
-    width, admitted = layout.width, t.counters[ADMITTED]
+    width = layout.width
+    admitted_before = t.counters[ADMITTED]
     for i in range(len(fids)):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
@@ -55,16 +63,19 @@ def add_counts(
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
+
         mark_seen(t, layout, row, now_s, epoch)
         at = row * layout.stride + layout.weights_at
         for word in range(width):
             store(t.words, at + word, load(t.words, at + word) + load(updates, i * width + word))
+
         # Most rows are far below both limits, and need no division.
         if load(t.words, at) <= MOST_RARE:
             continue
-        rate = t.words[at + 2] / t.words[at + 1] if t.words[at + 1] > 0 else 0.0
+        rate = t.words[at + _POSITIVES] / t.words[at + _TOTAL] if t.words[at + _TOTAL] > 0 else 0.0
         excess = t.words[at] * max(min(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
         if excess > 1:
             for word in range(width):
                 t.words[at + word] /= excess
-    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted_before)

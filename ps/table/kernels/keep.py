@@ -35,7 +35,7 @@ def ensure_and_touch_rows(
 
     `removed` needs space for two more IDs for each of `fids`.
     """
-    admitted = t.counters[ADMITTED]
+    admitted_before = t.counters[ADMITTED]
     for i in range(fids.shape[0]):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
@@ -46,7 +46,7 @@ def ensure_and_touch_rows(
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
         mark_seen(t, layout, row, now_s, epoch)
-    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted_before)
 
 
 @kernel
@@ -66,12 +66,19 @@ def merge_rows(
     mixed: U64,
     found: I64,
 ) -> None:
-    """Set each admitted row's weights and optimizer state to offset + retention * current (docs/design/parallel-training.md#copies)."""
-    width, admitted = layout.width + layout.state_width, t.counters[ADMITTED]
-    in_lanes = width // LANES * LANES
+    """Set each admitted row's weights and optimizer state to offset + retention * current (docs/design/parallel-training.md#copies).
+
+    offsets: float32[n * (width + state_width)]. retentions: float32[n]. counts: uint32[n], the occurrences for
+    admission. An existing row of a frozen feature is only marked as seen.
+    """
+    width = layout.width + layout.state_width
+    admitted_before = t.counters[ADMITTED]
+    simd_width = width // LANES * LANES
+
     for i in range(fids.shape[0]):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
-        fid, count = load(fids, i), np.int64(load(counts, i))
+        fid = load(fids, i)
+        count = np.int64(load(counts, i))
         row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             row = create_row_if_admitted(
@@ -80,13 +87,15 @@ def merge_rows(
         elif policy_index(policies, fid) == policies.frozen:
             mark_seen(t, layout, row, now_s, epoch)
             continue
+
         if row >= 0:
             mark_seen(t, layout, row, now_s, epoch)
             at = row * layout.stride + layout.weights_at
-            for j in range(0, in_lanes, LANES):
+            for j in range(0, simd_width, LANES):
                 lanes = broadcast(load(retentions, i)) * load_lanes(t.words, at + j)
                 store_lanes(t.words, at + j, load_lanes(offsets, i * width + j) + lanes)
-            for j in range(in_lanes, width):
+            for j in range(simd_width, width):
                 kept = load(retentions, i) * load(t.words, at + j)
                 store(t.words, at + j, load(offsets, i * width + j) + kept)
-    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
+
+    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted_before)

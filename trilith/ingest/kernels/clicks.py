@@ -28,16 +28,41 @@ ID_STRIDE = 1 << 24
 _FADE = 0.25
 MAX_LISTED = 3
 
+# The indices of the arguments `population`, `effects` and `levels` of make_clicks().
+_USERS, _USER_EXPONENT, _USER_LIFE_S, _ITEMS, _ITEM_EXPONENT, _ITEM_LIFE_S, _GROWTH = range(7)
+(
+    _BIAS,
+    _USER_SCALE,
+    _ITEM_SCALE,
+    _DRIFT_SCALE,
+    _KIND_SCALE,
+    _TAG_SCALE,
+    _POSITION_SCALE,
+    _HOUR_SCALE,
+    _INTERACTION_SCALE,
+    _NUMBER_SCALE,
+    _DRIFT_PERIOD_S,
+) = range(11)
+_SEGMENTS, _DEVICES, _CATEGORIES, _TAGS = range(4)
+
+_POSITIONS = 5
+_MEAN_AGE = 38.0
+_US_PER_HOUR = 3_600_000_000
+
 
 @inlined
 def _id_at_rank(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
-    """Return the ID at a given popularity rank and time in synthetic data, where new IDs replace old ones."""
-    generation = age + hash_uniform(salted_hash(salted_hash(seed, salt), slot))
-    whole = np.int64(generation)
-    faded = (generation - whole - (1.0 - _FADE)) / _FADE
-    if u < faded:
-        whole += 1
-    return np.int64(slot + whole * ID_STRIDE)
+    """Return the ID at a given popularity rank and time in synthetic data, where new IDs replace old ones.
+
+    slot: The rank. age: The elapsed time in lifetimes. u: A uniform draw that chooses between an ID and its
+    successor.
+    """
+    lifetimes = age + hash_uniform(salted_hash(salted_hash(seed, salt), slot))
+    generation = np.int64(lifetimes)
+    successor_share = (lifetimes - generation - (1.0 - _FADE)) / _FADE
+    if u < successor_share:
+        generation += 1
+    return np.int64(slot + generation * ID_STRIDE)
 
 
 @inlined
@@ -88,41 +113,48 @@ def make_clicks(
         event_ts_us = start_us + np.int64(index * us_per_record)
         elapsed_s = index * us_per_record * 1e-6
         key = salted_hash(seed, index)
-        growth = 1.0 + population[6] * index
+        growth = 1.0 + population[_GROWTH] * index
 
+        # Draw the user and the item by popularity.
         slot = zipf_rank(
-            hash_uniform(salted_hash(key, _USER)), population[0] * growth, population[1]
+            hash_uniform(salted_hash(key, _USER)),
+            population[_USERS] * growth,
+            population[_USER_EXPONENT],
         )
         user = _id_at_rank(
             seed,
             _USER_SLOT,
             slot,
-            elapsed_s / population[2],
+            elapsed_s / population[_USER_LIFE_S],
             hash_uniform(salted_hash(key, _USER_FADE)),
         )
         slot = zipf_rank(
-            hash_uniform(salted_hash(key, _ITEM)), population[3] * growth, population[4]
+            hash_uniform(salted_hash(key, _ITEM)),
+            population[_ITEMS] * growth,
+            population[_ITEM_EXPONENT],
         )
         item = _id_at_rank(
             seed,
             _ITEM_SLOT,
             slot,
-            elapsed_s / population[5],
+            elapsed_s / population[_ITEM_LIFE_S],
             hash_uniform(salted_hash(key, _ITEM_FADE)),
         )
+
+        # Attributes depend only on the user's or item's key, so they are the same in every record.
         user_key = salted_hash(salted_hash(seed, _USER_SLOT), user)
         item_key = salted_hash(salted_hash(seed, _ITEM_SLOT), item)
-        segment = _draw_category(salted_hash(user_key, _KIND), levels[0])
-        device = _draw_category(salted_hash(user_key, _EXTRA), levels[1])
-        category = _draw_category(salted_hash(item_key, _KIND), levels[2])
-        position = _draw_category(salted_hash(key, _POSITION), 5)
-        age = 38.0 + 12.0 * hash_normal(salted_hash(user_key, _NUMBER))
+        segment = _draw_category(salted_hash(user_key, _KIND), levels[_SEGMENTS])
+        device = _draw_category(salted_hash(user_key, _EXTRA), levels[_DEVICES])
+        category = _draw_category(salted_hash(item_key, _KIND), levels[_CATEGORIES])
+        position = _draw_category(salted_hash(key, _POSITION), _POSITIONS)
+        age = _MEAN_AGE + 12.0 * hash_normal(salted_hash(user_key, _NUMBER))
         log_price = 2.0 + 0.8 * hash_normal(salted_hash(item_key, _NUMBER))
 
         tag_effect = 0.0
-        count = 1 + np.int64(salted_hash(item_key, _COUNT) % np.uint64(MAX_LISTED))
-        for k in range(count):
-            tag = _draw_category(salted_hash(item_key, _LISTED + 100 * (k + 1)), levels[3])
+        count_tags = 1 + np.int64(salted_hash(item_key, _COUNT) % np.uint64(MAX_LISTED))
+        for k in range(count_tags):
+            tag = _draw_category(salted_hash(item_key, _LISTED + 100 * (k + 1)), levels[_TAGS])
             tags[n_tags] = tag
             n_tags += 1
             tag_effect += hash_normal(salted_hash(salted_hash(seed, _TAG_EFFECT), tag))
@@ -131,29 +163,37 @@ def make_clicks(
         matched = 0.0
         count_interests = 1 + np.int64(salted_hash(user_key, _COUNT) % np.uint64(MAX_LISTED))
         for k in range(count_interests):
-            interest = _draw_category(salted_hash(user_key, _LISTED + 100 * (k + 1)), levels[2])
+            interest = _draw_category(
+                salted_hash(user_key, _LISTED + 100 * (k + 1)), levels[_CATEGORIES]
+            )
             interests[n_interests] = interest
             n_interests += 1
             if interest == category:
                 matched = 1.0
         interest_offsets[j + 1] = n_interests
 
-        hour = (event_ts_us // 3_600_000_000) % 24
+        hour = (event_ts_us // _US_PER_HOUR) % 24
         phase = hash_uniform(salted_hash(item_key, _PHASE))
-        pair = salted_hash(salted_hash(seed, _PAIR_EFFECT), segment * levels[2] + category)
+        pair = salted_hash(
+            salted_hash(seed, _PAIR_EFFECT), segment * levels[_CATEGORIES] + category
+        )
         logit = (
-            effects[0]
-            + effects[1] * hash_normal(salted_hash(user_key, _EFFECT))
-            + effects[2] * hash_normal(salted_hash(item_key, _EFFECT))
-            + effects[3] * math.sin(two_pi * (elapsed_s / effects[10] + phase))
-            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _SEGMENT_EFFECT), segment))
-            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _DEVICE_EFFECT), device))
-            + effects[4] * hash_normal(salted_hash(salted_hash(seed, _CATEGORY_EFFECT), category))
-            + effects[5] * tag_effect / count
-            + effects[6] * (2.0 - position)
-            + effects[7] * math.sin(two_pi * (hour - 15.0) / 24.0)
-            + effects[8] * (hash_normal(pair) + matched)
-            - effects[9] * ((log_price - 2.0) + (age - 38.0) / 24.0)
+            effects[_BIAS]
+            + effects[_USER_SCALE] * hash_normal(salted_hash(user_key, _EFFECT))
+            + effects[_ITEM_SCALE] * hash_normal(salted_hash(item_key, _EFFECT))
+            + effects[_DRIFT_SCALE]
+            * math.sin(two_pi * (elapsed_s / effects[_DRIFT_PERIOD_S] + phase))
+            + effects[_KIND_SCALE]
+            * hash_normal(salted_hash(salted_hash(seed, _SEGMENT_EFFECT), segment))
+            + effects[_KIND_SCALE]
+            * hash_normal(salted_hash(salted_hash(seed, _DEVICE_EFFECT), device))
+            + effects[_KIND_SCALE]
+            * hash_normal(salted_hash(salted_hash(seed, _CATEGORY_EFFECT), category))
+            + effects[_TAG_SCALE] * tag_effect / count_tags
+            + effects[_POSITION_SCALE] * (2.0 - position)
+            + effects[_HOUR_SCALE] * math.sin(two_pi * (hour - 15.0) / 24.0)
+            + effects[_INTERACTION_SCALE] * (hash_normal(pair) + matched)
+            - effects[_NUMBER_SCALE] * ((log_price - 2.0) + (age - _MEAN_AGE) / 24.0)
         )
         probability = 1.0 / (1.0 + math.exp(-logit))
 

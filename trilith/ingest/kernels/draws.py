@@ -43,6 +43,8 @@ def hash_normal(bits: np.uint64) -> float:
         + np.float64((bits >> np.uint64(32)) & low)
         + np.float64(bits >> np.uint64(48))
     )
+
+    # The sum of four uniforms has mean 2 and variance 1 / 3, so the factor is sqrt(3).
     return (total / 65535.0 - 2.0) * 1.7320508075688772
 
 

@@ -16,24 +16,29 @@ LANES = 64
 # So many records are converted column by column, which keeps them in cache and makes branches predictable.
 _BLOCK = 256
 
+_NEWLINE = 10
+_CARRIAGE_RETURN = 13
+
 
 @intrinsic
 def _match_byte_mask(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  # noqa: ARG001
     """Return a bit mask of the bytes in text[index:index + LANES] that equal `byte`."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        lanes, first = ir.VectorType(ir.IntType(8), LANES), ir.IntType(32)(0)
+        lanes = ir.VectorType(ir.IntType(8), LANES)
+        first = ir.IntType(32)(0)
         pointer = address_of(context, builder, signature.args[0], args[0], args[1])
-        found = builder.load(builder.bitcast(pointer, lanes.as_pointer()), align=1)
+        block = builder.load(builder.bitcast(pointer, lanes.as_pointer()), align=1)
         wanted = builder.insert_element(lanes(None), args[2], first)
         wanted = builder.shuffle_vector(wanted, wanted, ir.VectorType(first.type, LANES)(None))
-        return builder.bitcast(builder.icmp_unsigned("==", found, wanted), ir.IntType(LANES))
+        return builder.bitcast(builder.icmp_unsigned("==", block, wanted), ir.IntType(LANES))
 
     return types.int64(text, types.int64, types.uint8), codegen
 
 
 @inlined
 def _find_byte(text: U8, begin: int, byte: np.uint8) -> Any:
+    """Return a bit mask like _match_byte_mask(), but never read beyond the end of the text."""
     if begin + LANES <= len(text):
         return _match_byte_mask(text, begin, byte)
     mask = np.int64(0)
@@ -48,31 +53,53 @@ def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
     """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare.
 
     quote: Unless it is 0, quoted values are skipped, and a quote or carriage return that violates RFC 4180 gives -1.
+
+    The text is scanned in blocks of LANES bytes. Bit i of a mask describes byte i of the block, so `mask << 1`
+    selects the bytes that follow those of `mask`.
     """
-    inside, closing, returns, may_open = np.int64(0), np.int64(0), np.int64(0), np.int64(-1)
-    count, sign, newline = np.int64(0), np.uint8(delimiter), np.uint8(10)
+    # These masks hold the quoted bytes, the closing quotes, the unquoted carriage returns, and the bytes after
+    # which a quote may open.
+    inside = np.int64(0)
+    closing = np.int64(0)
+    returns = np.int64(0)
+    may_open = np.int64(-1)
+    count = np.int64(0)
+    separator = np.uint8(delimiter)
+    newline = np.uint8(_NEWLINE)
+
     for begin in range(0, len(text), LANES):
         if count + LANES > len(out):
             return -1
         newlines = _find_byte(text, begin, newline)
-        mask = _find_byte(text, begin, sign) | newlines
+        field_ends = _find_byte(text, begin, separator) | newlines
+
         if quote:
             # The sign of each earlier mask describes the byte before this block.
-            could_open, was_closing, was_return = may_open < 0, closing < 0, returns < 0
+            could_open = may_open < 0
+            was_closing = closing < 0
+            was_return = returns < 0
+
+            # A byte is quoted if the number of quotes up to and including it is odd.
             quotes = _find_byte(text, begin, np.uint8(quote))
             inside = quotes ^ (inside < 0)
             for step in range(6):  # a prefix XOR, as in simdjson
                 inside ^= inside << (1 << step)
-            mask, closing = mask & ~inside, quotes & ~inside
-            returns = _find_byte(text, begin, np.uint8(13)) & ~inside
-            may_open = mask | closing
+            field_ends = field_ends & ~inside
+            closing = quotes & ~inside
+            returns = _find_byte(text, begin, np.uint8(_CARRIAGE_RETURN)) & ~inside
+
+            # An opening quote must follow a field's end or a closing quote (the escape ""). A closing quote must
+            # precede a field's end, a quote or a carriage return, and a carriage return a newline.
+            may_open = field_ends | closing
             stray = quotes & inside & ~(may_open << 1 | could_open)
-            stray |= (closing << 1 | was_closing) & ~(mask | quotes | returns)
+            stray |= (closing << 1 | was_closing) & ~(field_ends | quotes | returns)
             if stray or (returns << 1 | was_return) & ~newlines:
                 return -1
-        while mask:
-            store(out, count, np.int32(begin + lowest_bit(mask)))
-            count, mask = count + 1, mask & (mask - 1)
+
+        while field_ends:
+            store(out, count, np.int32(begin + lowest_bit(field_ends)))
+            count = count + 1
+            field_ends = field_ends & (field_ends - 1)
     return count
 
 
@@ -82,7 +109,8 @@ def copy_substrings(text: U8, begins: I32, starts: I32, out: U8) -> None:
     """Fill out[starts[i]:starts[i + 1]] with the bytes of `text` from begins[i], for each i."""
     for i in range(len(begins)):
         shift = load(begins, i) - load(starts, i)
-        at, end = np.int64(load(starts, i)), load(starts, i + 1)
+        at = np.int64(load(starts, i))
+        end = load(starts, i + 1)
         while at < end:
             store(out, at, load(text, at + shift))
             at += 1
@@ -103,8 +131,8 @@ def compute_field_ids(
             for i in range(first, min(first + _BLOCK, n)):
                 at = i * fields + field
                 begin, end = int(np.int64(load(before, at))) + 1, int(np.int64(load(ends, at)))
-                identity, is_odd = fid_of_text(text, begin, end, np.uint64(0), missing, aliases)
-                if is_odd:
+                identity, is_flagged = fid_of_text(text, begin, end, np.uint64(0), missing, aliases)
+                if is_flagged:
                     return False
                 store(out, column * n + i, identity)
     return True

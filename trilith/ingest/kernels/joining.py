@@ -28,19 +28,19 @@ def ensure_entries(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I
     mask = np.uint64(slots.shape[0] - 1)
     n_entries = np.int64(used)
     for i in range(keys.shape[0]):
-        at = keys[i, 0] & mask
+        slot = keys[i, 0] & mask
         while True:
-            entry = np.int64(slots[np.int64(at)])
+            entry = np.int64(slots[np.int64(slot)])
             if entry < 0:
                 entry = n_entries
                 low[entry] = keys[i, 0]
                 high[entry] = keys[i, 1]
-                slots[np.int64(at)] = np.int32(entry)
+                slots[np.int64(slot)] = np.int32(entry)
                 n_entries += 1
                 break
             if low[entry] == keys[i, 0] and high[entry] == keys[i, 1]:
                 break
-            at = (at + np.uint64(1)) & mask
+            slot = (slot + np.uint64(1)) & mask
         out[i] = np.int32(entry)
     return n_entries
 
@@ -72,12 +72,14 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
     """Write the join entries whose deadline is at most `until_us` to `out`, and clear those deadlines.
 
     The entries are in ascending order. Returns the number written, which is at most len(out).
+
+    bounds_us: A lower bound of the deadlines in each block of entries, so that most blocks need no scan.
     """
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
         if bounds_us[block] > until_us:
             continue
-        least = NEVER
+        earliest_left_us = NEVER
         begin = np.int64(block) << BLOCK_BITS
         for entry in range(begin, min(np.int64(used), begin + (1 << BLOCK_BITS))):
             if due_us[entry] <= until_us and n < out.shape[0]:
@@ -85,8 +87,8 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
                 n += 1
                 due_us[entry] = NEVER
             else:
-                least = min(least, due_us[entry])
-        bounds_us[block] = least
+                earliest_left_us = min(earliest_left_us, due_us[entry])
+        bounds_us[block] = earliest_left_us
     return n
 
 
@@ -151,20 +153,27 @@ def choose_actions(
             if -early_us <= delay <= windows_us[label]:
                 # Offset delays for now, so that early actions keep their order and -1 still means none.
                 delay += early_us
-                had = out_delays_us[i, label]
-                had_value = out_values[i, label]
+                chosen_delay = out_delays_us[i, label]
+                chosen_value = out_values[i, label]
+
                 if keeps[label] == FIRST:
-                    better = delay <= had
+                    is_better = delay <= chosen_delay
                 elif keeps[label] == LAST:
-                    better = delay > had and not _is_repeat(
+                    is_better = delay > chosen_delay and not _is_repeat(
                         action, following, labels, values, times_us
                     )
                 else:
-                    better = value > had_value or (value == had_value and delay < had)
-                if better or (had < 0 and keeps[label] != LAST):
+                    is_better = value > chosen_value or (
+                        value == chosen_value and delay < chosen_delay
+                    )
+
+                # Without a choice so far, any action wins. LAST covers that case above, where it skips repeats.
+                if is_better or (chosen_delay < 0 and keeps[label] != LAST):
                     out_delays_us[i, label] = delay
                     out_values[i, label] = value
             action = following[action]
+
+        # Remove the offset. Early actions get a delay of 0.
         for number in range(out_delays_us.shape[1]):
             if out_delays_us[i, number] >= 0:
                 out_delays_us[i, number] = max(out_delays_us[i, number] - early_us, np.int64(0))

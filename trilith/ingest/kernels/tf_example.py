@@ -1,4 +1,16 @@
-"""Kernels that split TFRecord files and parse tf.train.Example (https://protobuf.dev/programming-guides/encoding)."""
+"""Kernels that split TFRecord files and parse tf.train.Example (https://protobuf.dev/programming-guides/encoding).
+
+A record is: length (8 bytes) | checksum of the length (4) | message | checksum of the message (4). The
+messages have these fields:
+
+    Example    1: Features (a SequenceExample also has field 2)
+    Features   1: map entry, repeated
+    map entry  1: name, 2: Feature
+    Feature    1: list of strings, 2: list of floats, or 3: list of integers
+    list       1: value, repeated or packed
+
+Each field starts with a tag, which is its number << 3 | its wire type.
+"""
 
 import numpy as np
 
@@ -9,40 +21,64 @@ from trilith.ps.kernels.intrinsics import load, load_bytes, store
 
 BYTES, FLOATS, INTS = 1, 2, 3  # the field numbers in a Feature
 CHECKSUM, INVALID, SEQUENCE = 1, 2, 3  # the faults of a record
-# The tags of the length-delimited fields 1 and 2, and of an unpacked value by its kind.
-_FIRST, _SECOND, _UNPACKED = 10, 18, (0, 10, 13, 8)
-# The tables for computing CRC-32C eight bytes at a time.
+# The tags of the length-delimited fields 1 to 3, and of an unpacked value by its kind.
+_FIRST = 10
+_SECOND = 18
+_THIRD = 26
+_UNPACKED = (0, 10, 13, 8)
+# The tables for computing CRC-32C eight bytes at a time (slicing-by-8). Entry 256 * k + b is the CRC of the
+# byte b followed by k zero bytes, so table k takes 8 * (k + 1) steps of division by the polynomial.
 _CRC = np.tile(np.arange(256, dtype=np.uint32), 8)
 for _bit in range(64):
     _rest = _CRC[_bit // 8 * 256 :]
     _rest[:] = _rest >> 1 ^ (_rest & 1) * np.uint32(0x82F63B78)
 
+_CRC_MASK_DELTA = 0xA282EAD8
+_HEADER = 12  # the bytes before a message
+_FRAMING = 16  # the bytes of the header and of the message's checksum
+_WIRE_TYPE_MASK = 7
+_LENGTH_DELIMITED = 2
+_LONGEST_VARINT = 10
+
+# The fields of a slot in the table of names.
+_HASH = 0
+_COLUMN = 1  # counts from 1, and is 0 in an empty slot
+_NAME_AT = 2
+_NAME_END = 3
+
 
 @inlined
 def _matches_checksum(data: U8, at: Int, end: Int) -> bool:
+    """Return whether the four bytes after data[at:end] are its masked CRC-32C."""
     crc = np.int64(0xFFFFFFFF)
     while at + 8 <= end:
-        word, crc, at = np.int64(load_bytes(data, at)) ^ crc, np.int64(0), at + 8
+        word = np.int64(load_bytes(data, at)) ^ crc
+        crc = np.int64(0)
+        at = at + 8
         for byte in range(8):
-            crc ^= load(_CRC, (7 - byte) * 256 + (word >> 8 * byte & 255))
+            crc ^= load(_CRC, (7 - byte) * 256 + ((word >> (8 * byte)) & 255))
     for rest in range(at, end):
         crc = crc >> 8 ^ load(_CRC, (crc ^ load(data, rest)) & 255)
     crc ^= 0xFFFFFFFF
+
+    # TFRecord masks a CRC by rotating it right by 15 bits and adding a constant.
     stored = np.int64(load_bytes(data, end - 4)) >> 32
-    return not ((crc >> 15 | crc << 17) + 0xA282EAD8 ^ stored) & 0xFFFFFFFF
+    return not (((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) ^ stored) & 0xFFFFFFFF
 
 
 @kernel
 def find_records(data: U8, bounds: I64, faults: U8, count: Int) -> Int:
     """Extend `bounds`, which has `count` records, up to an incomplete one or a bad length. Return the new count."""
-    while count < len(faults) and bounds[count] + 16 <= len(data):
+    while count < len(faults) and bounds[count] + _FRAMING <= len(data):
         at = bounds[count]
         size = np.int64(load_bytes(data, at))
-        if not 0 <= size <= len(data) - at - 16 or not _matches_checksum(data, at, at + 8):
+        if not 0 <= size <= len(data) - at - _FRAMING or not _matches_checksum(data, at, at + 8):
             break
-        faults[count] = 0 if _matches_checksum(data, at + 12, at + 12 + size) else CHECKSUM
+        faults[count] = (
+            0 if _matches_checksum(data, at + _HEADER, at + _HEADER + size) else CHECKSUM
+        )
         count += 1
-        bounds[count] = at + 16 + size
+        bounds[count] = at + _FRAMING + size
     return count
 
 
@@ -50,7 +86,7 @@ def find_records(data: U8, bounds: I64, faults: U8, count: Int) -> Int:
 def _read_varint(data: U8, at: Int, end: Int) -> tuple[Int, Int]:
     """Return a varint and its end, which is beyond `end` if the varint is invalid."""
     value = np.int64(0)
-    for digit in range(min(10, end - at)):
+    for digit in range(min(_LONGEST_VARINT, end - at)):
         value |= np.int64(load(data, at + digit) & 127) << 7 * digit
         if load(data, at + digit) < 128:
             return value, at + digit + 1
@@ -62,8 +98,10 @@ def _read_field(data: U8, at: Int, end: Int) -> tuple[np.int64, Int, Int]:
     """Return a field's one-byte tag and the range of its value. The tag is 0 if the field is truncated."""
     tag = np.int64(load(data, at))
     size, begin = _read_varint(data, at + 1, end)
-    if tag & 7 != 2:
-        size, begin = (4 if tag & 7 else begin - at - 1), at + 1
+    if tag & _WIRE_TYPE_MASK != _LENGTH_DELIMITED:
+        # The value has no length prefix. It is a float of 4 bytes, or (wire type 0) the varint just read.
+        size = 4 if tag & _WIRE_TYPE_MASK else begin - at - 1
+        begin = at + 1
     return (tag, begin, begin + size) if 0 <= size <= end - begin else (np.int64(0), end, end)
 
 
@@ -90,39 +128,55 @@ def find_features(data: U8, spans: I64, faults: U8, table: I64, cells: I64, size
     table: int64[2**k, 4], a hash table of names: hash, column + 1, begin, end. It gains names if `cells` is empty.
     cells, sizes: For each column, the position of each record's list, and the total bytes by kind.
     """
-    added, mask = 0, len(table) - 1
+    added = 0
+    mask = len(table) - 1
     for row in range(len(spans)):
-        at, stop, end = spans[row, 0], spans[row, 0], spans[row, 1]
+        at = spans[row, 0]
+        map_end = spans[row, 0]
+        end = spans[row, 1]
         while at < end and not faults[row]:
-            if at == stop:  # concatenated examples have several maps
-                tag, at, stop = _read_field(data, at, end)
-                if tag != _FIRST and (tag != _SECOND or at < stop):
+            if at == map_end:  # concatenated examples have several maps
+                tag, at, map_end = _read_field(data, at, end)
+                if tag != _FIRST and (tag != _SECOND or at < map_end):
                     faults[row] = SEQUENCE if tag == _SECOND else INVALID
                 continue
-            tag, begin, at = _read_field(data, at, stop)
+
+            # Read one map entry. An empty Feature counts as an empty list of strings.
+            tag, begin, at = _read_field(data, at, map_end)
             name, name_end, feature, feature_end = _read_entry(data, begin, at)
-            kind, first, last = np.int64(_FIRST), feature, feature
+            list_tag = np.int64(_FIRST)
+            list_at = feature
+            list_end = feature
             if feature < feature_end:
-                kind, first, last = _read_field(data, feature, feature_end)
-            if tag != _FIRST or not name or last != feature_end or kind not in (10, 18, 26):
+                list_tag, list_at, list_end = _read_field(data, feature, feature_end)
+            if (
+                tag != _FIRST
+                or not name
+                or list_end != feature_end
+                or list_tag not in (_FIRST, _SECOND, _THIRD)
+            ):
                 faults[row] = INVALID
                 break
-            key = np.int64(0)
+
+            # Hash the name, and find its slot by linear probing.
+            name_hash = np.int64(0)
             for part in range(name, name_end, LONGEST):
                 part_end = min(part + LONGEST, int(name_end))
-                key = key >> 1 ^ np.int64(xxh3_of_text(data, part, part_end))
-            slot = key & mask
-            while table[slot, 1] and table[slot, 0] != key:
-                slot = slot + 1 & mask
-            if not len(cells) and not table[slot, 1]:
+                name_hash = name_hash >> 1 ^ np.int64(xxh3_of_text(data, part, part_end))
+            slot = name_hash & mask
+            while table[slot, _COLUMN] and table[slot, _HASH] != name_hash:
+                slot = (slot + 1) & mask
+
+            # Either collect a new name, or record the position and size of a known feature.
+            if not len(cells) and not table[slot, _COLUMN]:
                 added += 1
-                table[slot, 0], table[slot, 1] = key, added
-                table[slot, 2], table[slot, 3] = name, name_end
+                table[slot, _HASH], table[slot, _COLUMN] = name_hash, added
+                table[slot, _NAME_AT], table[slot, _NAME_END] = name, name_end
                 if 2 * added > mask:
                     return False
-            elif len(cells) and table[slot, 1]:
-                cells[table[slot, 1] - 1, row] = feature if first < last else 0
-                sizes[table[slot, 1] - 1, kind >> 3] += last - first
+            elif len(cells) and table[slot, _COLUMN]:
+                cells[table[slot, _COLUMN] - 1, row] = feature if list_at < list_end else 0
+                sizes[table[slot, _COLUMN] - 1, list_tag >> 3] += list_end - list_at
     return True
 
 
@@ -139,6 +193,7 @@ def read_values(data: U8, cells: I64, kind: Int, faults: U8, ends: I64, words: I
             while at < end:
                 tag, begin, at = _read_field(data, at, end)
                 if tag == _FIRST or tag == _UNPACKED[kind]:
+                    # Consume data[begin:at], which holds varints, one string, or floats of 4 bytes each.
                     while kind == INTS and begin < at:
                         count += 1
                         words[count], begin = _read_varint(data, begin, at)
@@ -146,8 +201,11 @@ def read_values(data: U8, cells: I64, kind: Int, faults: U8, ends: I64, words: I
                         count += 1 if kind == BYTES else (at - begin) >> 2
                         while begin < at:
                             store(out, size, load(data, begin))
-                            size, begin = size + 1, begin + 1
+                            size = size + 1
+                            begin = begin + 1
                         words[count] = size
+
+                    # The field is valid only if its values fill it exactly.
                     if begin == at:
                         continue
                 faults[row] = INVALID

@@ -87,11 +87,16 @@ def _match_tag(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
 def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I64) -> None:
     """Write the first row whose tag matches each key to `hints`, or -1 if neither of its buckets has one."""
     n = keys.shape[0]
-    low, lines = load(t.counters, LOW_MASK), load(t.counters, N_LINES)
+    low = load(t.counters, LOW_MASK)
+    lines = load(t.counters, N_LINES)
+
+    # Until a key is matched, its hint holds the number of the bucket to search.
     for i in range(n):
         bits = mix64(load(keys, i))
         store(mixed, i, bits)
         store(hints, i, home_line(first_line_hash(bits), low, lines))
+
+    # Search the first buckets, and list the misses in `pending` without branching.
     n_pending = 0
     for i in range(n):
         prefetch_line(t.tags, load(hints, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
@@ -99,6 +104,8 @@ def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I
         store(hints, i, row)
         store(pending, n_pending, np.int64(i))
         n_pending += bool(row < 0)
+
+    # Search the second buckets of the misses.
     for at in range(n_pending):
         i = load(pending, at)
         store(hints, i, home_line(second_line_hash(load(mixed, i)), low, lines))
@@ -124,9 +131,13 @@ def read_rows(
 
     A key without an unexpired row gets the hint -1. mixed, pending: Scratch for n values each.
     """
-    n, width, stride = keys.shape[0], layout.width, layout.stride
+    n = keys.shape[0]
+    width = layout.width
+    stride = layout.stride
     clock_s = load(t.counters, CLOCK_S)
     _find_row_hints(t, keys, hints, mixed, pending)
+
+    # Copy the rows whose hints are right, and list the other keys in `pending`.
     n_pending = 0
     for i in range(n):
         ahead = max(load(hints, min(i + _AHEAD, n - 1)), 0)
@@ -141,6 +152,7 @@ def read_rows(
         else:
             store(pending, n_pending, np.int64(i))
             n_pending += 1
+
     for at in range(n_pending):
         i = load(pending, at)
         row = load(hints, i)
@@ -151,12 +163,16 @@ def read_rows(
             copy_floats(out, i * width, t.words, row * stride + layout.weights_at, width)
             store(hints, i, row)
             continue
+
+        # The key has no row.
         store(hints, i, np.int64(-1))
         if has_admission_policy(_SLOT_ZERO, policies.admit_slot_policy):
             for column in range(width):
                 store(out, i * width + column, np.float32(0))
         else:
-            kind, zeros, scale = policies.init_kind, policies.leading_zeros, policies.init_scale
+            kind = policies.init_kind
+            zeros = policies.leading_zeros
+            scale = policies.init_scale
             init_weights(kind, out, i * width, width, zeros, scale, policies.seed, load(keys, i))
 
 
@@ -178,33 +194,48 @@ def sum_by_key(
     begin: The number of unique keys that earlier calls have written to the outputs.
     buckets: A hash table, zeroed before the first call. Its size is a power of two above the number of all keys.
     """
-    n, mask = keys.shape[0], buckets.shape[0] - 1
+    n = keys.shape[0]
+    mask = buckets.shape[0] - 1
     for i in range(n):  # out_hints holds each key's bucket until it is overwritten
         store(out_hints, begin + i, np.int64(mix64(load(keys, i))) & mask)
+
     # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet.
-    unique, waiting = begin, 0
+    unique = begin
+    waiting = 0
     for i in range(n):
-        key, at = load(keys, i), load(out_hints, begin + i)
-        place = np.int64(load(buckets, at)) - 1
+        # Probe linearly. A bucket holds a key's output position plus 1, or 0 if it is empty.
+        key = load(keys, i)
+        bucket = load(out_hints, begin + i)
+        place = np.int64(load(buckets, bucket)) - 1
         while place >= 0 and load(out_keys, place) != key:
-            at = (at + 1) & mask
-            place = np.int64(load(buckets, at)) - 1
+            bucket = (bucket + 1) & mask
+            place = np.int64(load(buckets, bucket)) - 1
+
+        # A repeated key ends the run, because its first gradient must be in place before the addition.
         if place >= 0:
             if waiting:
-                run = waiting * width
-                copy_floats(out_grads, unique * width - run, grads, i * width - run, run)
+                run_floats = waiting * width
+                copy_floats(
+                    out_grads,
+                    unique * width - run_floats,
+                    grads,
+                    i * width - run_floats,
+                    run_floats,
+                )
                 waiting = 0
             _add_to_row(out_grads, place * width, np.float32(1), grads, i * width, width)
             store(out_counts, place, np.uint32(load(out_counts, place) + 1))
             continue
+
         store(out_keys, unique, key)
         store(out_hints, unique, load(hints, i))
         store(out_counts, unique, np.uint32(1))
         unique += 1
         waiting += 1
-        store(buckets, at, np.int32(unique))
-    run = waiting * width
-    copy_floats(out_grads, unique * width - run, grads, n * width - run, run)
+        store(buckets, bucket, np.int32(unique))
+
+    run_floats = waiting * width
+    copy_floats(out_grads, unique * width - run_floats, grads, n * width - run_floats, run_floats)
     return unique
 
 
@@ -224,9 +255,13 @@ def apply_sgd_to_rows(
     A row that has not changed in this sync epoch is skipped too, because this does not mark rows as dirty.
     skipped: int64[n], receives the indices of the other keys.
     """
-    n, width, stride = keys.shape[0], layout.width, layout.stride
-    clock_s, used = load(t.counters, CLOCK_S), load(t.counters, NEXT_ROW)
+    n = keys.shape[0]
+    width = layout.width
+    stride = layout.stride
+    clock_s = load(t.counters, CLOCK_S)
+    used = load(t.counters, NEXT_ROW)
     scale = -load(policies.hyper, policy_index(policies, _SLOT_ZERO) * HYPER_WIDTH)
+
     n_skipped = 0
     for i in range(n):
         _prefetch_row(t, stride, stride, max(load(hints, min(i + _AHEAD, n - 1)), 0))
