@@ -99,10 +99,10 @@ class JobCatalog:
             # changes, because a caller can give both calls the same event_ts_us.
             changes = []
 
-        delay = self._apply_ahead_of_training(changes)
-        if not delay:
+        delay_warning = self._apply_ahead_of_training(changes)
+        if not delay_warning:
             self._applied.append(producer)
-        warning = "; ".join(filter(None, (*updates.notes, delay)))
+        warning = "; ".join(filter(None, (*updates.notes, delay_warning)))
         return pb.ItemsResponse(items=len(records), warning=warning)
 
     def withdraw(self, request: pb.WithdrawItemsRequest, now_us: int) -> pb.ItemsResponse:
@@ -137,7 +137,8 @@ class JobCatalog:
     def retry_unsaved(self) -> None:
         """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
         while count := min(len(self._unsaved), _RETRIED_TOGETHER):
-            self._change([new for at in range(count) for new in self._unsaved[at]], wait=False)
+            changes = [change for index in range(count) for change in self._unsaved[index]]
+            self._change(changes, wait=False)
             for _ in range(count):
                 self._unsaved.popleft()
 
@@ -165,7 +166,7 @@ class JobCatalog:
             raise SinkError(f"cannot save the list of withdrawn items: {error}") from error
 
 
-def _call_time_us(given_us: int, now_us: int) -> int:
-    if given_us and not now_us - _DAY_US <= given_us <= now_us + MAX_SKEW_US:
+def _call_time_us(requested_us: int, now_us: int) -> int:
+    if requested_us and not now_us - _DAY_US <= requested_us <= now_us + MAX_SKEW_US:
         raise RecordsError(f"event_ts_us must be within the last day; it is now {now_us}")
-    return given_us or now_us
+    return requested_us or now_us

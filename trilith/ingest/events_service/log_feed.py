@@ -60,11 +60,13 @@ class LogFeed:
         self._read = read
         self._begin = begin
         self._changed = changed
+
         self._next_offset = begin.offset
         self._received: list[ReceivedRecords] = []
         self._is_at_end = False
         # Whether the service was unreachable at the last attempt.
         self.is_away = False
+
         self._closed = threading.Event()
         self._call: Any = None
         self.failure: str | None = None
@@ -98,10 +100,10 @@ class LogFeed:
                 ),
                 timeout_s,
             )
-            found = self._received
+            received = self._received
             self._received = []
             self._changed.notify_all()
-            return found
+            return received
 
     def close(self) -> None:
         with self._changed:
@@ -111,12 +113,12 @@ class LogFeed:
                 self._call.cancel()
 
     def _run(self) -> None:
-        bound_s = _FIRST_PAUSE_S
+        backoff_s = _FIRST_PAUSE_S
         while not self._closed.is_set():
             try:
                 for response in self._stream_responses():
                     self._enqueue_response(response)
-                    bound_s = _FIRST_PAUSE_S
+                    backoff_s = _FIRST_PAUSE_S
             except grpc.RpcError as error:
                 call: Any = error
                 if self._closed.is_set() or call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -124,10 +126,11 @@ class LogFeed:
                 if call.code() in FINAL:
                     self._fail(call.details())
                     return
+
                 self._mark_unreachable(failure_reason(call))
-                pause_s = random.SystemRandom().uniform(0, bound_s)  # jitter
+                pause_s = random.SystemRandom().uniform(0, backoff_s)  # jitter
                 self._closed.wait(max(retry_delay_s(call), pause_s))
-                bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
+                backoff_s = min(2 * backoff_s, _LONGEST_PAUSE_S)
             except Exception as error:
                 logger.exception("reading stream %s failed", self._begin.stream)
                 self._fail(f"{type(error).__name__}: {error}")
@@ -152,6 +155,7 @@ class LogFeed:
             if self.is_away:
                 self.is_away = False
                 logger.warning("reading of stream %s has resumed", self._begin.stream)
+
             self._is_at_end = records is None and not response.lost
             if not self._is_at_end:
                 self._changed.wait_for(
@@ -161,18 +165,18 @@ class LogFeed:
                 self._next_offset = self._received[-1].end_offset
             self._changed.notify_all()
 
-    def _mark_unreachable(self, why: str) -> None:
+    def _mark_unreachable(self, reason: str) -> None:
         with self._changed:
             if not self.is_away:
                 self.is_away = True
                 logger.warning(
                     "cannot read stream %s: %s; retrying",
                     self._begin.stream,
-                    why,
+                    reason,
                 )
             self._changed.notify_all()
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         with self._changed:
-            self.failure = why
+            self.failure = reason
             self._changed.notify_all()

@@ -62,6 +62,7 @@ class ServedLogSource(EventLogSource):
         self._begin = begin
         self._skip_lost = skip_lost
         self._away_s = away_s
+
         self._stub: Any = pb_grpc.EventsStub(address.open_channel())
         self._is_reported = False
         # Guards `_feeds`, the open streaming reads, and is notified whenever one of them receives data.
@@ -92,6 +93,7 @@ class ServedLogSource(EventLogSource):
         for partition, offset in positions.items():
             identity, first = self._locate_partition(partition, offset)
             offsets[identity] = first + offset
+
         request = pb.KeepRequest(stream=self._stream, consumer=consumer, offsets=offsets)
         try:
             self._stub.Keep(request, timeout=_CALL_TIMEOUT_S, metadata=self._address.metadata)
@@ -125,6 +127,7 @@ class ServedLogSource(EventLogSource):
         feed = LogFeed(self._call_read_rpc, request, self._changed)
         with self._changed:
             self._feeds.add(feed)
+
         try:
             while True:
                 timeout_s = _TIMEOUT_S if follow else self._away_s
@@ -134,6 +137,7 @@ class ServedLogSource(EventLogSource):
                     yield chunk
                 if received:
                     continue
+
                 if feed.failure is not None:
                     raise SourceError(partition, begin, feed.failure)
                 if follow:
@@ -151,36 +155,39 @@ class ServedLogSource(EventLogSource):
         self, partition: str, begin: int, received: Sequence[ReceivedRecords]
     ) -> Iterator[EventChunk]:
         """Yield the received records as chunks that start at offset `begin`. Only lost records split a chunk."""
-        held = []
+        batches = []
         for entry in received:
             if entry.records is not None:
-                held.append(entry.records)
+                batches.append(entry.records)
                 continue
-            if held:
-                yield EventChunk.from_rows(partition, begin, concat_batches(held))
-                begin += sum(records.num_rows for records in held)
-                held = []
+            if batches:
+                yield EventChunk.from_rows(partition, begin, concat_batches(batches))
+                begin += sum(records.num_rows for records in batches)
+                batches = []
             yield from chunks_for_lost_range(partition, begin, begin + entry.lost, self._columns)
             begin += entry.lost
-        if held:
-            yield EventChunk.from_rows(partition, begin, concat_batches(held))
+        if batches:
+            yield EventChunk.from_rows(partition, begin, concat_batches(batches))
 
     def _call_read_rpc(self, request: pb.ReadRequest, timeout: float) -> Any:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
 
     def _locate_partition(self, partition: str, begin: int) -> tuple[str, int]:
         """Return the ID of the event log behind a partition, and where in that log the partition starts."""
-        found = parse_log_partition(partition)
-        if found is not None and found[0] not in self._names:
-            self._discover_logs(self._away_s)
-        if found is None or found[0] not in self._names:
-            raise SourceError(
-                partition,
-                begin,
-                f"the events service at {self._address.target} no longer has this log; its unread "
-                "records are lost",
-            )
-        return found
+        location = parse_log_partition(partition)
+        if location is not None:
+            identity, _ = location
+            if identity not in self._names:
+                self._discover_logs(self._away_s)
+            if identity in self._names:
+                return location
+
+        raise SourceError(
+            partition,
+            begin,
+            f"the events service at {self._address.target} no longer has this log; its unread "
+            "records are lost",
+        )
 
     def _discover_logs(self, away_s: float) -> None:
         for log in self._describe_stream(away_s).logs:
@@ -191,7 +198,7 @@ class ServedLogSource(EventLogSource):
 
     def _describe_stream(self, away_s: float, *, skip_columns: bool = True) -> pb.DescribeResponse:
         try:
-            found: pb.DescribeResponse = self._stub.Describe(
+            response: pb.DescribeResponse = self._stub.Describe(
                 pb.DescribeRequest(stream=self._stream, skip_columns=skip_columns),
                 timeout=max(away_s, _CALL_TIMEOUT_S),
                 wait_for_ready=away_s > 0,
@@ -199,13 +206,13 @@ class ServedLogSource(EventLogSource):
             )
         except grpc.RpcError as error:
             call: Any = error
-            is_away = call.code() in (
+            is_unreachable = call.code() in (
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 grpc.StatusCode.UNAVAILABLE,
             )
-            reason = self._outage_message() if is_away else call.details()
+            reason = self._outage_message() if is_unreachable else call.details()
             raise SourceError(self._stream, 0, reason) from error
-        return found
+        return response
 
     def _outage_message(self) -> str:
         return f"the events service at {self._address.target} does not respond; check that it is running"

@@ -61,11 +61,12 @@ class ServedStreams:
             raise RecordsError(
                 f"too many columns ({len(columns):,}); request at most {MOST_COLUMNS:,}"
             )
+
         source = self._open_source(request.stream, columns, skip_lost=request.skip_lost)
         partition = partition_name(request.stream, request.identity, 0)
         # This is a generator, although the Source protocol does not promise that.
         chunks: Any = source.read(partition, request.offset)
-        is_reported = False
+        is_end_reported = False
         with closing(chunks):
             for chunk in chunks:
                 if chunk.skipped:
@@ -75,11 +76,12 @@ class ServedStreams:
                     for part in split_batch(chunk.columns, _MOST_BYTES):
                         yield pb.ReadResponse(offset=offset, arrow=serialize(part))
                         offset += part.num_rows
-                elif not is_reported:
+                elif not is_end_reported:
+                    # An empty response tells the client that it has reached the end of the log.
                     yield pb.ReadResponse(offset=chunk.span.end)
                 else:
                     source.wait(_POLL_S)
-                is_reported = chunk.is_idle_marker
+                is_end_reported = chunk.is_idle_marker
                 if is_over():
                     return
 

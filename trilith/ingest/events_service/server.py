@@ -39,7 +39,8 @@ _GRACE_S = 5.0
 # How often retention runs. It also runs whenever a segment fills up.
 _RETENTION_S = 60.0
 # How often readers in other processes are told that this writer is alive.
-_SIGN_EVERY_S = 0.25
+_HEARTBEAT_EVERY_S = 0.25
+# How often the catalog retries the changes that it could not save.
 _RETRY_S = 0.5
 
 
@@ -90,6 +91,7 @@ class EventsServer(StartStopContext):
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
         self._catalog = catalog
+
         self.streams = LogStreams(folder, clock, log)
         self._service = EventsService(
             self.streams,
@@ -99,6 +101,7 @@ class EventsServer(StartStopContext):
             rules=rules,
             catalog=catalog,
         )
+
         host, _, port = listen.rpartition(":")
         self._server = GrpcServer(
             SERVICE,
@@ -130,6 +133,7 @@ class EventsServer(StartStopContext):
         except PortUnavailableError as error:
             self.streams.close()
             raise EventsStartError(f"the events service's address {error}") from error
+
         for name, run in (
             ("retention", self._run_retention_loop),
             ("withdrawals", self._run_retry_loop),
@@ -151,7 +155,7 @@ class EventsServer(StartStopContext):
     def _run_heartbeat_loop(self) -> None:
         self.streams.reopen_streams()
         is_failing = False
-        while not self._stopping.wait(_SIGN_EVERY_S):
+        while not self._stopping.wait(_HEARTBEAT_EVERY_S):
             try:
                 self.streams.write_heartbeats()
             except SinkError as error:

@@ -92,6 +92,7 @@ class EventsService(pb_grpc.EventsServicer):
         self._streams = streams
         self._served = ServedStreams(streams.folder)
         self._clock = clock
+
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
         self._bytes = 0
@@ -158,12 +159,12 @@ class EventsService(pb_grpc.EventsServicer):
         """
         with self._request_scope(context):
             if context.time_remaining() > _LONGEST_READ_S:
-                why = f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
-                raise _RejectedError(grpc.StatusCode.INVALID_ARGUMENT, why)
+                reason = f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
+                raise _RejectedError(grpc.StatusCode.INVALID_ARGUMENT, reason)
 
             def should_stop() -> bool:
-                is_last = context.time_remaining() < _LAST_S
-                return is_last or self._is_ending.is_set() or not context.is_active()
+                is_near_deadline = context.time_remaining() < _LAST_S
+                return is_near_deadline or self._is_ending.is_set() or not context.is_active()
 
             with self._acquire_permit(self._reader_permits, "reading from this service"):
                 yield from self._served.read(request, should_stop)
@@ -203,8 +204,8 @@ class EventsService(pb_grpc.EventsServicer):
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("a call failed, incident %s", incident)
-            why = f"internal server error; search the server's log for incident {incident}"
-            abort_call(context, grpc.StatusCode.INTERNAL, why)
+            reason = f"internal server error; search the server's log for incident {incident}"
+            abort_call(context, grpc.StatusCode.INTERNAL, reason)
 
     def _require_catalog(self) -> JobCatalog:
         if self._catalog is None:
@@ -217,14 +218,19 @@ class EventsService(pb_grpc.EventsServicer):
         rules = self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
-            if not (
-                is_screened and are_only_actions(request.stream, to_storage_format(records), rules)
-            ):
+            is_feedback = is_screened and are_only_actions(
+                request.stream, to_storage_format(records), rules
+            )
+            if not is_feedback:
                 raise _RejectedError(grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
             # A high sequence number must not suppress the appends of a trusted producer.
-            request.producer = request.producer and f"feedback/{request.producer}"
-        if rules is not None and (join := rules.join) and request.stream == join.examples:
+            if request.producer:
+                request.producer = f"feedback/{request.producer}"
+
+        join = None if rules is None else rules.join
+        if join is not None and request.stream == join.examples:
             raise RecordsError(f"only the joiner writes {join.examples!r}; send feedback instead")
+
         response = pb.AppendResponse(records=records.num_rows)
         if is_screened and records.num_rows:
             records = self._screen_records(request, records, response)
@@ -233,6 +239,7 @@ class EventsService(pb_grpc.EventsServicer):
         if self._catalog is not None and records.num_rows:
             records = to_storage_format(records)
             records = self._catalog.prepare_append(request.stream, records, now_us)
+
         log = self._streams.stream(request.stream)
         response.is_repeated = not log.append(records, request.producer, request.sequence)
         if self._catalog is not None and records.num_rows and not response.is_repeated:
@@ -248,41 +255,43 @@ class EventsService(pb_grpc.EventsServicer):
         if not is_stream_name(stream):
             raise StreamNameError(stream)
         records = to_storage_format(records)
+
         if self._rules is not None:
             response.warning = unread_stream_warning(
                 stream, records, self._rules, self._streams.folder
             )
         ignored = ignored_field_warning(stream, records, self._rules, request.json_lines)
         response.warning = response.warning or truncate_error(ignored)
-        also = ignored and f". Also, {ignored}"
-        if (
-            response.warning
-            and response.warning not in self._warnings
-            and len(self._warnings) < _MOST_WARNINGS
-        ):
-            self._warnings.add(response.warning)
-            logger.warning("%s", response.warning)
-        found = find_unusable_records(stream, records, self._rules, self._clock.now_us())
-        if not found:
+        if response.warning:
+            self._warn_once(response.warning)
+
+        problems = find_unusable_records(stream, records, self._rules, self._clock.now_us())
+        if not problems:
             return records
-        unusable = np.logical_or.reduce([problem.rows for problem in found])
+
+        ignored_suffix = f". Also, {ignored}" if ignored else ""
+        unusable = np.logical_or.reduce([problem.rows for problem in problems])
         if request.on_unusable == pb.AppendRequest.SKIP:
-            response.skipped, response.warning = (
-                int(unusable.sum()),
-                truncate_error(found[0].reason + also),
-            )
+            response.skipped = int(unusable.sum())
+            response.warning = truncate_error(problems[0].reason + ignored_suffix)
             return records.take(arrow_array(np.flatnonzero(~unusable)))
-        if unusable.all() or not all(problem.is_quarantined for problem in found):
-            raise RecordsError(f"{found[0]}; nothing was appended{also}")
-        response.warning = truncate_error(f"the job will quarantine {found[0]}{also}")
+        if unusable.all() or not all(problem.is_quarantined for problem in problems):
+            raise RecordsError(f"{problems[0]}; nothing was appended{ignored_suffix}")
+        response.warning = truncate_error(f"the job will quarantine {problems[0]}{ignored_suffix}")
         return records
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings and len(self._warnings) < _MOST_WARNINGS:
+            self._warnings.add(warning)
+            logger.warning("%s", warning)
 
     @contextmanager
     def _reserve(self, size: int) -> Iterator[None]:
+        """Count a request's bytes as in flight, or reject the request if they exceed the limit."""
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
-                why = "the events service has too many records in flight; retry in a moment"
-                raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
+                reason = "the events service has too many records in flight; retry in a moment"
+                raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, reason, _BUSY_S)
             self._bytes += size
         try:
             yield
@@ -293,8 +302,8 @@ class EventsService(pb_grpc.EventsServicer):
     @contextmanager
     def _acquire_permit(self, permits: threading.Semaphore, activity: str) -> Iterator[None]:
         if not permits.acquire(blocking=False):
-            why = f"too many clients are {activity}; try again later"
-            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
+            reason = f"too many clients are {activity}; try again later"
+            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, reason, _BUSY_S)
         try:
             yield
         finally:

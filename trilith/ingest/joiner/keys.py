@@ -52,15 +52,17 @@ def hash_column(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
     n = records.num_rows
     if column not in records.schema.names or n == 0:
         return np.zeros((n, 2), np.uint64), np.zeros(n, np.bool_)
+
     values, _ = as_strings(records[column])
-    distinct, numbers = dictionary_encode(values)
+    distinct, codes = dictionary_encode(values)
     names: list[Any] = distinct.cast(pa.binary()).to_pylist()
+    # A null has the code -1, which selects the extra digest of zeros.
     digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
-    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[numbers]
-    return hashes, (numbers >= 0) & ~empty_text_mask(values)
+    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[codes]
+    return hashes, (codes >= 0) & ~empty_text_mask(values)
 
 
 def joiner_key_mask(keys: U64, part: int, parts: int) -> Bool:
     """Return a mask of the keys assigned to joiner `part` of `parts`. Keys are assigned by request ID."""
-    own: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
-    return own
+    is_assigned: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
+    return is_assigned

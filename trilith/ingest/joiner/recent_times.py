@@ -17,6 +17,7 @@ from trilith.ingest.stream.clock_errors import (
 if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
+# The number of recent times with which new ones are compared.
 _KEPT = 1_024
 
 
@@ -35,14 +36,17 @@ class RecentTimes:
         """
         if not len(times):
             return BEFORE_ALL
-        around = np.concatenate([self._times, times])
-        self._times = around[-_KEPT:]
+
+        window = np.concatenate([self._times, times])
+        self._times = window[-_KEPT:]
         self.records += len(times)
-        if reached_us is not None and len(around) < 2 * LEAST_NEIGHBOURS:
-            around = np.concatenate([reached_us + np.arange(-LEAST_NEIGHBOURS, 0), around])
-        offsets = np.arange(len(around)) + max(self.records - len(around), 0)
-        corrected = corrected_times(offsets, around, LEAST_JUMP_US, now_us)[-len(times) :]
-        is_believed = corrected == BELIEVED
+        if reached_us is not None and len(window) < 2 * LEAST_NEIGHBOURS:
+            # Pad the window with times just before `reached_us`.
+            window = np.concatenate([reached_us + np.arange(-LEAST_NEIGHBOURS, 0), window])
+
+        offsets = np.arange(len(window)) + max(self.records - len(window), 0)
+        corrected = corrected_times(offsets, window, LEAST_JUMP_US, now_us)[-len(times) :]
+        is_trusted = corrected == BELIEVED
         if reached_us is not None:
-            is_believed |= times <= reached_us
-        return int(times[is_believed].max(initial=BEFORE_ALL))
+            is_trusted |= times <= reached_us
+        return int(times[is_trusted].max(initial=BEFORE_ALL))

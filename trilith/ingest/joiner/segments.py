@@ -35,6 +35,10 @@ class _Segment:
     waiting: int = 0
     n_bytes: int = 0
 
+    @property
+    def is_full(self) -> bool:
+        return self.rows >= SEGMENT_ROWS or self.n_bytes >= SEGMENT_BYTES
+
 
 class Segments:
     """Impression rows, addressed by segment number and row index. Not thread-safe."""
@@ -54,7 +58,8 @@ class Segments:
         self.newest = 0
         # The size of the segments in memory.
         self.n_bytes = 0
-        self._added_row_bytes = self._read_row_bytes = 0
+        self._added_row_bytes = 0
+        self._read_row_bytes = 0
 
     @property
     def row_bytes(self) -> int:
@@ -64,19 +69,19 @@ class Segments:
     def add(self, rows: pa.RecordBatch) -> tuple[int, int]:
         """Store rows, which must own their memory. Return their segment number and first row index."""
         segment = self._segments.get(self.newest)
-        if segment is not None and (
-            segment.rows >= SEGMENT_ROWS or segment.n_bytes >= SEGMENT_BYTES
-        ):
+        if segment is not None and segment.is_full:
             self.newest += 1
             self._drop_if_unneeded(self.newest - 1)
             segment = None
         if segment is None:
             segment = self._segments[self.newest] = _Segment()
             self._loaded.add(self.newest)
+
         begin = segment.rows
         segment.parts.append(rows)
         segment.rows += rows.num_rows
         segment.waiting += rows.num_rows
+
         n_bytes = rows.nbytes
         self._added_row_bytes = n_bytes // max(1, len(rows))
         segment.n_bytes += n_bytes
@@ -93,6 +98,8 @@ class Segments:
         """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
         if segments[0] == segments[-1] and (segments == segments[0]).all():
             return self._read_rows(int(segments[0]), places)
+
+        # Read each segment once, and then restore the requested order.
         order = np.argsort(segments, kind="stable")
         numbers, starts = np.unique(segments[order], return_index=True)
         parts = np.split(places[order], starts[1:])
@@ -102,11 +109,13 @@ class Segments:
                 for number, part in zip(numbers.tolist(), parts, strict=True)
             ]
         )
-        if (order[1:] > order[:-1]).all():
+
+        is_in_order = (order[1:] > order[:-1]).all()
+        if is_in_order:
             return taken
-        back = np.empty_like(order)
-        back[order] = np.arange(len(order))
-        return taken.take(arrow_array(back))
+        inverse_order = np.empty_like(order)
+        inverse_order[order] = np.arange(len(order))
+        return taken.take(arrow_array(inverse_order))
 
     def _read_rows(self, number: int, places: I32) -> pa.RecordBatch:
         if self._read is not None and number not in self._loaded:
@@ -126,9 +135,9 @@ class Segments:
 
     def take_released_segments(self) -> list[int]:
         """Return the segments that have become unneeded since the last call."""
-        gone = self._dropped_segments
+        released = self._dropped_segments
         self._dropped_segments = []
-        return gone
+        return released
 
     def full_segments(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the full segments of stored impressions whose number is `since` or higher."""
@@ -176,6 +185,7 @@ class Segments:
 def _take_rows(rows: pa.RecordBatch, places: I32) -> pa.RecordBatch:
     first = int(places[0])
     n = len(places)
-    if places[-1] - first == n - 1 and (places[1:] > places[:-1]).all():
+    is_contiguous = places[-1] - first == n - 1 and (places[1:] > places[:-1]).all()
+    if is_contiguous:
         return rows.slice(first, n)
     return rows.take(arrow_array(places))

@@ -33,16 +33,29 @@ _EXPIRY_S = 15.0
 _SETTLE_S = 0.25
 # Another part is reported as missing after this many renewals without one of its own.
 _MISSING_RENEWALS = 60
+# The fields of a Claim, packed into the 8 bytes of an offset.
 _OFFSET = struct.Struct(">?HIB")
 
 
 class Claim(NamedTuple):
-    """A claim by one of `parts` joiners. `place` is a hash of its state folder, and `beat` is 0 once it stops."""
+    """A claim by one of `parts` joiners.
+
+    has_written: Whether the joiner may have written examples.
+    place: A hash of the joiner's state folder, which identifies the joiner.
+    beat: A heartbeat counter, which cycles from 1 to 255 and is 0 once the joiner stops.
+    """
 
     has_written: bool
     parts: int
     place: int
     beat: int = 1
+
+
+class _ObservedClaim(NamedTuple):
+    """Another part's latest claim, and this joiner's renewal count when it first saw that claim."""
+
+    claim: Claim | None
+    renewal: int
 
 
 def joiners_group(examples: str) -> str:
@@ -58,7 +71,7 @@ def other_joiner_error(topic: str, joiner: str) -> JoinStoreError:
 
 
 class JoinerClaim(CloseOnExit):
-    """The claim of joiner `part` to a topic with so many `partitions`. A thread renews it until close()."""
+    """The claim of joiner `part` to a topic with `partitions` partitions. A thread renews it until close()."""
 
     def __init__(self, topic: KafkaTopic, partitions: int, part: int, claim: Claim) -> None:
         """Acquire the claim. Raises JoinStoreError if another joiner writes the same examples."""
@@ -67,17 +80,19 @@ class JoinerClaim(CloseOnExit):
         self._part = part
         self._claim = claim
         self._has_written = claim.has_written
+
         self._kafka = import_kafka()
         self._clock = SystemClock()
         group = joiners_group(topic.topic)
         self._group = make_client("Consumer", {**topic.consumer_settings(), "group.id": group})
+
         self._lock = threading.Lock()
         self._stop = threading.Event()
         # Until when no other joiner can take over, or None if the group has never been available.
         self._safe_until_s: float | None = None
-        # The other parts' latest claims, each with the renewal at which it was first seen.
-        self._others: dict[int, tuple[Claim | None, int]] = {}
+        self._others: dict[int, _ObservedClaim] = {}
         self._renewals = 0
+
         self._thread = threading.Thread(target=self._keep_renewed, name="join-claim", daemon=True)
         try:
             self._acquire()
@@ -104,6 +119,7 @@ class JoinerClaim(CloseOnExit):
         self._thread.join(_EXPIRY_S / 3)
 
     def _acquire(self) -> None:
+        """Wait for rival claims to expire, write this claim, and check that no rival overwrote it."""
         rivals = self._rivals(self._read())
         end_s = self._clock.monotonic_s() + _EXPIRY_S
         if rivals:
@@ -115,6 +131,7 @@ class JoinerClaim(CloseOnExit):
             for part, rival in rivals.items():
                 if rival != before.get(part):
                     raise self._rejection(part, rival)
+
         expired = {part: rival._replace(beat=0) for part, rival in rivals.items()}
         self._write({**expired, self._part: self._claim})
         self._safe_until_s = float("-inf")
@@ -126,11 +143,14 @@ class JoinerClaim(CloseOnExit):
             began_s = self._clock.monotonic_s()
             claims = self._read()
             rivals = self._rivals(claims)
-            held = claims.get(self._part, self._claim)
-            if self._safe_until_s is not None and held.place != self._claim.place:
-                rivals[self._part] = held  # it may have written examples, even if it has stopped
+            stored_claim = claims.get(self._part, self._claim)
+            if self._safe_until_s is not None and stored_claim.place != self._claim.place:
+                rivals[self._part] = (
+                    stored_claim  # it may have written examples, even if it has stopped
+                )
             if rivals:
                 raise self._rejection(*rivals.popitem())
+
             self._renewals += 1
             beat = self._renewals % 255 + 1
             self._write(
@@ -141,9 +161,10 @@ class JoinerClaim(CloseOnExit):
 
     def _report_missing_parts(self, claims: Mapping[int, Claim]) -> None:
         for part in range(self._claim.parts):
-            if part not in self._others or self._others[part][0] != claims.get(part):
-                self._others[part] = claims.get(part), self._renewals
-            elif self._renewals == self._others[part][1] + _MISSING_RENEWALS:
+            observed = self._others.get(part)
+            if observed is None or observed.claim != claims.get(part):
+                self._others[part] = _ObservedClaim(claims.get(part), self._renewals)
+            elif self._renewals == observed.renewal + _MISSING_RENEWALS:
                 logger.warning(
                     "joiner %d/%d is not running, so its share of the impressions waits; start it",
                     part + 1,
@@ -161,10 +182,10 @@ class JoinerClaim(CloseOnExit):
 
     def _release(self) -> None:
         with suppress(SinkError):  # the claim expires instead
-            held = self._read().get(self._part)
-            if held is not None and held.place == self._claim.place:
-                has_written = held.has_written or self._has_written
-                self._write({self._part: held._replace(has_written=has_written, beat=0)})
+            stored_claim = self._read().get(self._part)
+            if stored_claim is not None and stored_claim.place == self._claim.place:
+                has_written = stored_claim.has_written or self._has_written
+                self._write({self._part: stored_claim._replace(has_written=has_written, beat=0)})
 
     def _rivals(self, claims: Mapping[int, Claim]) -> dict[int, Claim]:
         """Return the conflicting claims of joiners that may be running. Raise if one has written examples."""
@@ -173,9 +194,12 @@ class JoinerClaim(CloseOnExit):
             is_same_layout = claim.parts == self._claim.parts
             if is_same_layout and part != self._part:
                 continue
-            if claim.has_written and not (is_same_layout and self._has_written):
+
+            may_be_resuming = is_same_layout and self._has_written
+            if claim.has_written and not may_be_resuming:
                 raise self._rejection(part, claim)
-            if claim.beat and claim.place != self._claim.place:
+            is_running = claim.beat != 0
+            if is_running and claim.place != self._claim.place:
                 rivals[part] = claim
         return rivals
 
@@ -183,10 +207,10 @@ class JoinerClaim(CloseOnExit):
         return other_joiner_error(self._topic, f"part {part + 1}/{claim.parts}")
 
     def _read(self) -> dict[int, Claim]:
-        wanted = [self._kafka.TopicPartition(self._topic, n) for n in range(self._partitions)]
+        partitions = [self._kafka.TopicPartition(self._topic, n) for n in range(self._partitions)]
         return {
             entry.partition: Claim(*_OFFSET.unpack(entry.offset.to_bytes(_OFFSET.size)))
-            for entry in self._call("committed", wanted, timeout=_CALL_TIMEOUT_S)
+            for entry in self._call("committed", partitions, timeout=_CALL_TIMEOUT_S)
             if entry.offset >= 0
         }
 

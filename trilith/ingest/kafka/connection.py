@@ -24,7 +24,7 @@ _FETCH_WAIT_MS = 20
 # How soon the client rechecks a full fetch queue. Its default of one second would slow down a job that is
 # catching up.
 _FETCH_AGAIN_MS = 10
-_ROOM_S = 0.1
+_QUEUE_FULL_WAIT_S = 0.1
 _REPORTED_EVERY_S = 60.0
 # librdkafka's default transaction timeout, and the longest that a broker accepts by default.
 _TRANSACTION_MS = 60_000
@@ -39,29 +39,31 @@ class KafkaTopic:
     topic: str
     settings: Mapping[str, str] = field(default_factory=dict, repr=False)
 
-    def client_settings(self, errors: ErrorLogger | None = None, **own: Any) -> dict[str, Any]:
+    def client_settings(self, errors: ErrorLogger | None = None, **defaults: Any) -> dict[str, Any]:
         """Return the settings for a confluent_kafka client. `errors` receives its background errors.
 
-        own: Default settings, with underscores in place of dots. The user's settings override them.
+        defaults: Default settings, with underscores in place of dots. The user's settings override them.
         """
         return {
             "bootstrap.servers": self.servers,
             "client.id": "trilith",
             "error_cb": errors or ErrorLogger(),
             "log_level": 2,
-            **{name.replace("_", "."): value for name, value in own.items()},
+            **{name.replace("_", "."): value for name, value in defaults.items()},
             **self.settings,
         }
 
     def transaction_timeouts(self) -> dict[str, int]:
-        """Return a producer's timeouts, of which librdkafka lets none exceed that of its transactions."""
-        outer = "transaction.timeout.ms"
-        names = outer, "delivery.timeout.ms", "message.timeout.ms", "socket.timeout.ms"
+        """Return a producer's timeouts, capped at the transaction timeout as librdkafka requires."""
+        transaction_key = "transaction.timeout.ms"
+        names = transaction_key, "delivery.timeout.ms", "message.timeout.ms", "socket.timeout.ms"
         texts = {name: str(self.settings.get(name)).strip() for name in names}
-        given = {name: int(text) for name, text in texts.items() if text.isdecimal()}
-        longest = min(max([_TRANSACTION_MS, *given.values()]), _LONGEST_TRANSACTION_MS)
-        limit = given.setdefault(outer, longest)
-        return {name: min(ms or limit, limit) for name, ms in given.items()}  # 0 means no timeout
+        timeouts_ms = {name: int(text) for name, text in texts.items() if text.isdecimal()}
+
+        longest = min(max([_TRANSACTION_MS, *timeouts_ms.values()]), _LONGEST_TRANSACTION_MS)
+        limit = timeouts_ms.setdefault(transaction_key, longest)
+        # A value of 0 means no timeout.
+        return {name: min(ms or limit, limit) for name, ms in timeouts_ms.items()}
 
     def consumer_settings(self, errors: ErrorLogger | None = None) -> dict[str, Any]:
         """Return the settings for a consumer with manual assignment that commits no offsets."""
@@ -106,7 +108,7 @@ def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
         try:
             producer.produce(topic, value, **message)
         except BufferError:
-            producer.poll(_ROOM_S)
+            producer.poll(_QUEUE_FULL_WAIT_S)
         else:
             return
 
@@ -124,26 +126,26 @@ def is_bad_record(error: KafkaError) -> bool:
 def is_transient(error: KafkaError) -> bool:
     """Return whether an error is transient, such as an unreachable broker or a leader election."""
     codes = import_kafka().KafkaError
-    return not error.fatal() and (
-        error.retriable()
-        or error.code()
-        in {
-            codes._ALL_BROKERS_DOWN,  # noqa: SLF001  confluent_kafka names its codes so
-            codes._TRANSPORT,  # noqa: SLF001
-            codes._RESOLVE,  # noqa: SLF001
-            codes._TIMED_OUT,  # noqa: SLF001
-            codes._MSG_TIMED_OUT,  # noqa: SLF001
-            codes.LEADER_NOT_AVAILABLE,
-            codes.NOT_LEADER_FOR_PARTITION,
-            codes.UNKNOWN_TOPIC_OR_PART,
-        }
-    )
+    transient_codes = {
+        codes._ALL_BROKERS_DOWN,  # noqa: SLF001  confluent_kafka names its codes so
+        codes._TRANSPORT,  # noqa: SLF001
+        codes._RESOLVE,  # noqa: SLF001
+        codes._TIMED_OUT,  # noqa: SLF001
+        codes._MSG_TIMED_OUT,  # noqa: SLF001
+        codes.LEADER_NOT_AVAILABLE,
+        codes.NOT_LEADER_FOR_PARTITION,
+        codes.UNKNOWN_TOPIC_OR_PART,
+    }
+    if error.fatal():
+        return False
+    return error.retriable() or error.code() in transient_codes
 
 
 class ErrorLogger:
     """A callback for a Kafka client's background errors, which logs each kind once a minute.
 
-    newest, down_s: The last error other than "all brokers down", and when that error was last reported.
+    newest: The last error other than "all brokers down".
+    down_s: The monotonic time at which "all brokers down" was last reported.
     """
 
     def __init__(self, clock: Clock | None = None) -> None:
@@ -160,6 +162,7 @@ class ErrorLogger:
             self.down_s = now_s
         else:
             self.newest = error.str()
+
         if now_s < self._reported_s.get(code, -math.inf) + _REPORTED_EVERY_S:
             return
         if is_down:

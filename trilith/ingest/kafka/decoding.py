@@ -31,7 +31,7 @@ _DAY_US = 86_400_000_000
 _MOST_DECIMAL_BYTES = 512
 _MOST_SCALE = 1_000
 # From this many floats on, Arrow formats them faster than NumPy.
-_MANY = 16
+_LEAST_ARROW_FLOATS = 16
 
 
 class UndecodableError(WorkerError, DataError):
@@ -71,7 +71,9 @@ class SchemaShape:
         """Return whether the schema allows a nested column such as "user.id", in any of its variants."""
         first, dot, rest = name.partition(".")
         inner = self.members.get(first)
-        if self.is_open or (inner is not None and (not dot or inner.has_column(rest))):
+        if self.is_open:
+            return True
+        if inner is not None and (not dot or inner.has_column(rest)):
             return True
         return any(other.has_column(name) for other in self.others)
 
@@ -130,8 +132,12 @@ def decode_decimal(unscaled: bytes, scale: int) -> int | float:
     """Decode a signed big-endian decimal as a JSON parser would read it. Raises UndecodableError."""
     if len(unscaled) > _MOST_DECIMAL_BYTES or abs(scale) > _MOST_SCALE:
         raise UndecodableError("a number of too many digits")
+
+    # The value is digits / 10^scale.
     digits = int.from_bytes(unscaled, "big", signed=True)
-    whole, rest = divmod(digits, 10**scale) if scale >= 0 else (digits * 10**-scale, 0)
+    if scale < 0:
+        return int(digits * 10**-scale)
+    whole, rest = divmod(digits, 10**scale)
     return float(Decimal(f"{digits}e{-scale}")) if rest else int(whole)
 
 
@@ -142,7 +148,7 @@ def shorten_float32(value: float) -> float:
 
 def shorten_float32_list(values: Sequence[float]) -> list[Any]:
     """Apply shorten_float32() to each value."""
-    if len(values) < _MANY:
+    if len(values) < _LEAST_ARROW_FLOATS:
         return list(map(shorten_float32, values))
     return pa.array(list(values), pa.float32()).cast(pa.string()).cast(pa.float64()).to_pylist()
 

@@ -73,8 +73,10 @@ class SchemaCache:
         self._clock = clock
         self._client = RegistryClient(registry, kind, topic)
         self._make_decoder = _decoder_factory(kind)
+
         self._lock = threading.Lock()
         self._schemas: dict[SchemaId, Schema] = {}
+        # For each ID that the registry did not know, the time at which it was requested.
         self._unknown_us: dict[SchemaId, int] = {}
         self._requests: dict[SchemaId, _Request] = {}
         self._reported_s = -math.inf
@@ -98,13 +100,12 @@ class SchemaCache:
             if self._is_unknown_schema_id(schema_id, written_us):
                 return UnusableMessage(_UNKNOWN, str(schema_id))
             self._fetch_schema(schema_id)
+
         if schema_id in self._schemas:
             return self._build_decoder(schema_id, members)
-        return (
-            UnusableMessage(_UNKNOWN, str(schema_id))
-            if self._is_unknown_schema_id(schema_id, written_us)
-            else None
-        )
+        if self._is_unknown_schema_id(schema_id, written_us):
+            return UnusableMessage(_UNKNOWN, str(schema_id))
+        return None
 
     def log_registry_wait(self) -> None:
         """Log, at most once a minute, that messages are waiting for the registry."""
@@ -124,19 +125,20 @@ class SchemaCache:
 
     def _fetch_schema(self, schema_id: SchemaId) -> None:
         """Ask the registry for a schema, and cache it if it arrives quickly. Raises RegistryError."""
-        question = self._get_or_send_request(schema_id)
-        left_s = max(0.0, question.requested_s + _POLL_S - self._clock.monotonic_s())
+        request = self._get_or_send_request(schema_id)
+        left_s = max(0.0, request.requested_s + _POLL_S - self._clock.monotonic_s())
         try:
-            if wait([question.response], left_s).done:
-                schema: Schema | None = question.response.result()
-            elif self._clock.monotonic_s() > question.requested_s + _MOST_S:
+            if wait([request.response], left_s).done:
+                schema: Schema | None = request.response.result()
+            elif self._clock.monotonic_s() > request.requested_s + _MOST_S:
                 raise self._timeout_error()
             else:
                 return
         except RegistryError as error:
-            if question.again_s is None:
-                question.again_s = self._clock.monotonic_s() + _AGAIN_S
+            if request.again_s is None:
+                request.again_s = self._clock.monotonic_s() + _AGAIN_S
             raise self._record_error(error) from None
+
         with self._lock:
             self.fault = None
             self._requests.pop(schema_id, None)
@@ -145,18 +147,18 @@ class SchemaCache:
                 return
             if len(self._unknown_us) >= _MOST_UNKNOWN:
                 self._unknown_us.clear()
-            self._unknown_us[schema_id] = question.requested_us
+            self._unknown_us[schema_id] = request.requested_us
 
     def _get_or_send_request(self, schema_id: SchemaId) -> _Request:
         """Return the pending or recently failed registry request for a schema, or send a new one."""
         with self._lock:
-            last = self._requests.get(schema_id)
+            request = self._requests.get(schema_id)
             now_s = self._clock.monotonic_s()
-            if last is None or (last.again_s is not None and now_s >= last.again_s):
+            if request is None or (request.again_s is not None and now_s >= request.again_s):
                 now_us = self._clock.now_us()
                 response = run_in_background(partial(self._client.schema, schema_id), "registry")
-                last = self._requests[schema_id] = _Request(response, now_s, now_us)
-            return last
+                request = self._requests[schema_id] = _Request(response, now_s, now_us)
+            return request
 
     def _build_decoder(
         self, schema_id: SchemaId, members: Collection[str] | None

@@ -61,7 +61,9 @@ class SharedTopic(KafkaTopicSource):
         """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
         self._share = share
         self._partition_numbers: Sequence[int] = ()
-        self._reads_all = self._has_reported = self._has_new_partitions = False
+        self._reads_all = False
+        self._has_reported = False
+        self._has_new_partitions = False
         super().__init__(topic, view)
         self._group = make_client(
             "Consumer", {**topic.consumer_settings(), "group.id": share.group}
@@ -117,11 +119,8 @@ class SharedTopic(KafkaTopicSource):
 
         # Tell the other joiners about a misrouted record. That is unnecessary if the number of partitions is not a
         # multiple of the number of joiners, because every joiner then already reads all partitions.
-        if (
-            is_misplaced.any()
-            and not self._has_reported
-            and not len(self._partition_numbers) % share.parts
-        ):
+        divides_evenly = len(self._partition_numbers) % share.parts == 0
+        if is_misplaced.any() and not self._has_reported and divides_evenly:
             key = chunk.columns[share.column][int(is_misplaced.argmax())]
             self._report_misrouted(number)
             self._switch_to_all_partitions(
@@ -133,13 +132,13 @@ class SharedTopic(KafkaTopicSource):
 
     def _check_other_partitions(self) -> None:
         """Check the oldest records of other joiners' partitions for records that are misrouted."""
-        whole = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
-        for name in whole.partitions():
+        whole_topic = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
+        for name in whole_topic.partitions():
             if self._reads_all:
                 return
             number, _ = self._parse_partition_name(name)
-            if not self._is_own_partition(number) and whole.count_records(name):
-                for chunk in whole.preview(name):
+            if not self._is_own_partition(number) and whole_topic.count_records(name):
+                for chunk in whole_topic.preview(name):
                     self._owning_joiners(chunk)
 
     def _poll_misrouting_reports(self, timeout_s: float) -> str | None:
@@ -197,5 +196,6 @@ class SharedTopic(KafkaTopicSource):
 
     def _record_fallback(self, reason: str) -> None:
         if not self._reads_all:
-            self._reads_all = self._has_new_partitions = True
+            self._reads_all = True
+            self._has_new_partitions = True
             logger.warning("this joiner reads all partitions of %s: %s", self._topic.topic, reason)

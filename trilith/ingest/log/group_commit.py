@@ -24,7 +24,8 @@ class _QueuedWork(Generic[T]):
         self.work = work
         self.woken = threading.Lock()
         self.woken.acquire()
-        self.is_done = self.has_left = False
+        self.is_done = False
+        self.has_left = False  # whether a signal interrupted the thread's wait
 
 
 class GroupCommitQueue(Generic[T]):
@@ -45,28 +46,30 @@ class GroupCommitQueue(Generic[T]):
 
     def submit(self, work: T) -> None:
         """Queue work, and return once this or another thread has done it."""
-        turn = _QueuedWork(work)
+        entry = _QueuedWork(work)
         with self._lock:
-            self._waiting.append(turn)
-            is_first = self._waiting[0] is turn
-        if not is_first:
+            self._waiting.append(entry)
+            is_leader = self._waiting[0] is entry
+
+        if not is_leader:
             try:
-                turn.woken.acquire()
+                entry.woken.acquire()
             except BaseException:  # a signal
                 with self._lock:
-                    turn.has_left = True
-                    if self._waiting and self._waiting[0] is turn:
+                    entry.has_left = True
+                    if self._waiting and self._waiting[0] is entry:
                         self._wake_done_and_next(0)
                 raise
-        if not turn.is_done:
+
+        if not entry.is_done:
             self._run_next_group()
 
     def _run_next_group(self) -> None:
         with self._lock:
-            count = self._gather([turn.work for turn in self._waiting])
+            count = self._gather([entry.work for entry in self._waiting])
             group = [self._waiting[i] for i in range(count)]
         try:
-            self._do([turn.work for turn in group])
+            self._do([entry.work for entry in group])
         finally:
             with self._lock:
                 self._wake_done_and_next(count)
@@ -74,9 +77,10 @@ class GroupCommitQueue(Generic[T]):
     def _wake_done_and_next(self, done: int) -> None:
         """Wake the first `done` threads, whose work is finished, and the next thread to run the queue."""
         for _ in range(done):
-            turn = self._waiting.popleft()
-            turn.is_done = True
-            turn.woken.release()
+            entry = self._waiting.popleft()
+            entry.is_done = True
+            entry.woken.release()
+
         while self._waiting and self._waiting[0].has_left:
             self._waiting.popleft()
         if self._waiting:

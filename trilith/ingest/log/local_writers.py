@@ -39,16 +39,17 @@ def wake_readers(identity: str) -> None:
 @contextmanager
 def subscribe_to_appends(identities: Iterable[str]) -> Iterator[threading.Event | None]:
     """Provide an event that is set when one of the logs grows, or None unless this process writes them all."""
-    found = [_waiting.get(identity) for identity in identities]
-    logs = [readers for readers in found if readers is not None]
-    if not logs or len(logs) < len(found):
+    readers_by_log = [_waiting.get(identity) for identity in identities]
+    local_logs = [readers for readers in readers_by_log if readers is not None]
+    if not local_logs or len(local_logs) < len(readers_by_log):
         yield None
         return
+
     event = threading.Event()
-    for readers in logs:
+    for readers in local_logs:
         readers.add(event)
     try:
         yield event
     finally:
-        for readers in logs:
+        for readers in local_logs:
             readers.discard(event)

@@ -89,13 +89,15 @@ def encode_segment_header(
     identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
 ) -> bytes:
     """Serialize the header of a log segment file."""
-    known = [[name, producer.sequence, producer.seen_us] for name, producer in producers.items()]
+    producer_rows = [
+        [name, producer.sequence, producer.seen_us] for name, producer in producers.items()
+    ]
     return encode_frame(
         FrameKind.START,
         offset=offset,
         durable=0,
         written_us=written_us,
-        note=msgpack.packb([identity, known]),
+        note=msgpack.packb([identity, producer_rows]),
     )
 
 
@@ -112,8 +114,8 @@ def read_header(segment: Segment) -> SegmentHeader:
 
 
 def decode_segment_header(frame: Frame) -> SegmentHeader:
-    identity, known = msgpack.unpackb(frame.note)
-    producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
+    identity, producer_rows = msgpack.unpackb(frame.note)
+    producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in producer_rows}
     return SegmentHeader(identity, producers, frame.written_us, frame.size)
 
 
@@ -126,12 +128,13 @@ def find_indexed_position(segment: Segment, offset: int) -> tuple[int, int]:
         entries: Any = np.fromfile(segment.index, _ENTRY)
     except OSError:
         entries = np.empty(0, _ENTRY)
-    entries = entries[: len(entries) // 2 * 2].reshape(-1, 2)
-    found = int(np.searchsorted(entries[:, 0], offset, "right")) - 1
-    if found < 0:
+    entries = entries[: len(entries) // 2 * 2].reshape(-1, 2)  # drop a half-written entry
+
+    entry_number = int(np.searchsorted(entries[:, 0], offset, "right")) - 1
+    if entry_number < 0:
         return segment.first, 0
-    at, position = entries[found].tolist()
-    return at, position
+    indexed_offset, position = entries[entry_number].tolist()
+    return indexed_offset, position
 
 
 def encode_index_entry(offset: int, position: int) -> bytes:

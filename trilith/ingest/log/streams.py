@@ -90,9 +90,9 @@ class LogStreams(CloseOnExit):
 
         Raises StreamNameError, SinkError if too many are open or after close(), and LogWriter's errors.
         """
-        found = self._writers.get(name)
-        if found is not None:
-            return found
+        writer = self._writers.get(name)
+        if writer is not None:
+            return writer
         if not is_stream_name(name):
             raise StreamNameError(name)
         with self._open_lock:
@@ -117,7 +117,8 @@ class LogStreams(CloseOnExit):
         """Reopen the streams whose previous writer sent heartbeats, so that the heartbeats resume."""
         for name in self.names():
             try:
-                if LogReader(self.folder / name).writer_heartbeat()[1]:
+                _, heartbeat_count = LogReader(self.folder / name).writer_heartbeat()
+                if heartbeat_count:
                     self.stream(name)
             except (SinkError, CorruptSegmentError, OSError) as error:
                 logger.warning("cannot open stream %s yet: %s", name, error)

@@ -22,8 +22,8 @@ NAME = "high-watermark"
 _FIELDS = struct.Struct("<QQQ")
 _CHECKSUM = struct.Struct("<Q")
 # The writer's heartbeat follows the watermark, as its process ID and a counter.
-_LIFE = struct.Struct("<II")
-_LIFE_AT = _FIELDS.size + _CHECKSUM.size
+_HEARTBEAT = struct.Struct("<II")
+_HEARTBEAT_POSITION = _FIELDS.size + _CHECKSUM.size
 # A read may overlap with the writer's update of these 32 bytes.
 _ATTEMPTS = 100
 
@@ -69,13 +69,13 @@ class WatermarkFile:
 
     def writer_heartbeat(self) -> tuple[int, int]:
         """Return the last writer's process ID and heartbeat count, which is 0 if it sends none."""
-        data = os.pread(self._fd, _LIFE.size, _LIFE_AT)
-        process, count = _LIFE.unpack(data) if len(data) == _LIFE.size else (0, 0)
+        data = os.pread(self._fd, _HEARTBEAT.size, _HEARTBEAT_POSITION)
+        process, count = _HEARTBEAT.unpack(data) if len(data) == _HEARTBEAT.size else (0, 0)
         return process, count
 
     def write_heartbeat(self, count: int) -> None:
         """Write this process's heartbeat. Raises OSError."""
-        os.pwrite(self._fd, _LIFE.pack(os.getpid(), count), _LIFE_AT)
+        os.pwrite(self._fd, _HEARTBEAT.pack(os.getpid(), count), _HEARTBEAT_POSITION)
 
     def sync(self) -> None:
         """Sync the file to disk. Raises OSError."""

@@ -49,7 +49,7 @@ _MOST_GROUP_BYTES = 16 << 20
 # Small appends with the same schema are merged into frames of up to this many records.
 _MOST_MERGED_RECORDS = 16_384
 MOST_APPEND_BYTES = MOST_FRAME_BYTES // 4
-_MOST_NAME = 200
+_MOST_NAME_CHARS = 200
 # Rejected producers retry within this time.
 _AGAIN_S = 5.0
 # Every segment starts with the producer list, so thousands of short-lived clients must not accumulate.
@@ -90,6 +90,20 @@ class _ExclusiveTask:
     error: SinkError | None = None
 
 
+@dataclass(slots=True, eq=False)
+class _MergeGroup:
+    """Appends that form one log entry. `sequences` holds their producers and sequence numbers."""
+
+    batches: list[pa.RecordBatch]
+    sequences: list[tuple[str, int]]
+    rows: int = 0
+
+    def merge(self) -> Merged:
+        if len(self.batches) == 1:
+            return self.batches[0], self.sequences
+        return table_to_batch(pa.Table.from_batches(self.batches)), self.sequences
+
+
 class LogWriter(CloseOnExit):
     """The single writer of a log. Thread-safe.
 
@@ -115,8 +129,10 @@ class LogWriter(CloseOnExit):
         )
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
-        self._end = self._heartbeat_count = 0
+        self._end = 0
+        self._heartbeat_count = 0
         self._rejected_until_s = 0.0
+
         try:
             folder.mkdir(parents=True, exist_ok=True)
             crash_point("log_open.lease")
@@ -135,6 +151,7 @@ class LogWriter(CloseOnExit):
             if isinstance(error, OSError):
                 raise LogWriteError(str(folder), error) from error
             raise
+
         local_writers.register_writer(self.identity)
         self._closing = threading.Event()
         self._sync_thread: threading.Thread | None = None
@@ -147,14 +164,15 @@ class LogWriter(CloseOnExit):
     def _open_active_segment(self) -> ActiveSegment:
         for draft in self.folder.glob(DRAFTS):
             draft.unlink()
-        known = list_segments(self.folder)
+        segments = list_segments(self.folder)
         self._full_segments = [
-            _describe_full_segment(segment, after) for segment, after in pairwise(known)
+            _describe_full_segment(segment, after) for segment, after in pairwise(segments)
         ]
-        if not known:
+        if not segments:
             self.identity = secrets.token_hex(6)
             return self._create_segment()
-        newest = known[-1]
+
+        newest = segments[-1]
         fd = os.open(newest.path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(fd).st_size
@@ -165,13 +183,18 @@ class LogWriter(CloseOnExit):
                 os.ftruncate(fd, tail.position)
             crash_point("log_open.sync")
             sync_file(fd)
-            self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
+
+            self.identity = tail.identity
+            self._producers = tail.producers
+            self._end = tail.end
             if not tail.is_damaged:
                 newest.index.write_bytes(tail.index)
                 return ActiveSegment(newest, fd, tail.position, tail.indexed_at)
         except BaseException:
             os.close(fd)
             raise
+
+        # A damaged segment takes no more appends.
         os.close(fd)
         self._full_segments.append(FullSegment(newest.first, self._end, size, self._clock.now_us()))
         return self._create_segment()
@@ -197,8 +220,9 @@ class LogWriter(CloseOnExit):
             raise RecordsError(
                 f"sequence {sequence} of producer {producer!r} is out of range; use 1 to 2^63 - 1"
             )
-        if len(producer) > _MOST_NAME:
-            raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
+        if len(producer) > _MOST_NAME_CHARS:
+            raise RecordsError(f"a producer's name must have at most {_MOST_NAME_CHARS} characters")
+
         records = to_storage_format(records)
         n_bytes = records.nbytes
         if n_bytes > MOST_APPEND_BYTES:
@@ -206,6 +230,7 @@ class LogWriter(CloseOnExit):
                 f"the append has {n_bytes:,} bytes, over the limit of {MOST_APPEND_BYTES:,}; "
                 "send smaller batches"
             )
+
         request = _Append(records, n_bytes, producer, sequence)
         self._commit_queue.submit(request)
         if request.error is not None:
@@ -241,19 +266,24 @@ class LogWriter(CloseOnExit):
         """
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
-        if self._active.position >= self._settings.segment_bytes and self._end > self._first_offset:
+        is_segment_full = self._active.position >= self._settings.segment_bytes
+        if is_segment_full and self._end > self._first_offset:
             self._roll_segment()
+
         now_us = self._clock.now_us()
-        taken: dict[str, Producer] = {}
+        updated_producers: dict[str, Producer] = {}
         for request in group:
-            known = taken.get(request.producer) or self._producers.get(request.producer)
-            request.is_new = known is None or request.sequence > known.sequence
+            last_append = updated_producers.get(request.producer) or self._producers.get(
+                request.producer
+            )
+            request.is_new = last_append is None or request.sequence > last_append.sequence
             if request.is_new and request.producer:
-                taken[request.producer] = Producer(request.sequence, now_us)
+                updated_producers[request.producer] = Producer(request.sequence, now_us)
         parts = _merge_appends([request for request in group if request.is_new])
         if not parts:
             return
-        before = self._active.position
+
+        position_before = self._active.position
         crash_point("log_append.write")
         end = self._active.write(parts, self._end, now_us)
         if self._settings.sync_every_s is None:
@@ -261,9 +291,10 @@ class LogWriter(CloseOnExit):
                 crash_point("log_append.sync")
                 self._active.sync()
             except OSError:
-                self._active.truncate(before)
+                self._active.truncate(position_before)
                 raise
-        self._producers.update(taken)
+
+        self._producers.update(updated_producers)
         self._end = end
         if self._settings.sync_every_s is None:
             crash_point("log_append.publish")
@@ -284,6 +315,8 @@ class LogWriter(CloseOnExit):
         now_us = self._clock.now_us()
         full.sync()
         self._publish()
+
+        # Keep the most recent producers. Single-use ones sort first, so they are the first to be dropped.
         oldest_us = now_us - int(self._settings.producers_s * 1e6)
         latest = sorted(self._producers.items(), key=lambda entry: entry[1].seen_us)
         latest.sort(key=lambda entry: not entry[0].startswith(SINGLE_USE))
@@ -292,6 +325,7 @@ class LogWriter(CloseOnExit):
             for name, producer in latest[-_MOST_PRODUCERS:]
             if producer.seen_us >= oldest_us
         }
+
         self._active = self._create_segment()
         full.close()
         self._full_segments.append(
@@ -329,8 +363,8 @@ class LogWriter(CloseOnExit):
         self._run_exclusively(self._write_heartbeat)
 
     def _write_heartbeat(self) -> None:
-        is_all_read = self._durable_end == self._end
-        if is_all_read and self._clock.monotonic_s() >= self._rejected_until_s:
+        is_all_durable = self._durable_end == self._end
+        if is_all_durable and self._clock.monotonic_s() >= self._rejected_until_s:
             self._heartbeat_count += 1
             self._watermark_file.write_heartbeat(self._heartbeat_count)
 
@@ -358,10 +392,10 @@ class LogWriter(CloseOnExit):
             logger.info("deleted %s; the log now starts at record %d", segment.path, expired.end)
 
     def _run_exclusively(self, do: Callable[[], None]) -> None:
-        chore = _ExclusiveTask(do)
-        self._commit_queue.submit(chore)
-        if chore.error is not None:
-            raise chore.error
+        task = _ExclusiveTask(do)
+        self._commit_queue.submit(task)
+        if task.error is not None:
+            raise task.error
 
     def close(self) -> None:
         """Sync and unlock the log. Appends in flight finish, and later ones fail. Idempotent."""
@@ -393,31 +427,32 @@ def _describe_full_segment(segment: Segment, after: Segment) -> FullSegment:
 
 
 def _group_size(waiting: Sequence[_Append | _ExclusiveTask]) -> int:
-    count = size = 0
+    """Return how many waiting requests form the next group. An exclusive task runs alone."""
+    count = 0
+    size = 0
     for request in waiting:
         if isinstance(request, _ExclusiveTask) or size >= _MOST_GROUP_BYTES:
             break
-        count = count + 1
-        size = size + request.n_bytes
+        count += 1
+        size += request.n_bytes
     return max(1, count)
 
 
 def _merge_appends(appends: Sequence[_Append]) -> list[Merged]:
     """Merge consecutive appends that have the same columns, so that they are written as one log entry."""
-    groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
-    rows = 0
+    groups: list[_MergeGroup] = []
     for request in appends:
         count = request.records.num_rows
-        fitting = cast_null_columns(request.records, groups[-1][0][0].schema) if groups else None
-        if fitting is None or rows + count > _MOST_MERGED_RECORDS:
-            groups.append(([], []))
-            fitting = request.records
-            rows = 0
-        rows += count
-        groups[-1][0].append(fitting)
+        records = None
+        if groups:
+            records = cast_null_columns(request.records, groups[-1].batches[0].schema)
+        if records is None or groups[-1].rows + count > _MOST_MERGED_RECORDS:
+            groups.append(_MergeGroup(batches=[], sequences=[]))
+            records = request.records
+
+        group = groups[-1]
+        group.rows += count
+        group.batches.append(records)
         if request.producer:
-            groups[-1][1].append((request.producer, request.sequence))
-    return [
-        (batches[0] if len(batches) == 1 else table_to_batch(pa.Table.from_batches(batches)), notes)
-        for batches, notes in groups
-    ]
+            group.sequences.append((request.producer, request.sequence))
+    return [group.merge() for group in groups]

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 # A file that has a schema or header but no records is assumed to be shorter than this.
 _MOST_EMPTY_BYTES = 4_096
 # The maximum number of attempts to identify the files while another program is renaming or deleting them.
-_MOST_LOOKS = 50
+_MOST_SCANS = 50
 _DIGITS = re.compile(r"(\d+)")
 _Response = TypeVar("_Response")
 
@@ -66,19 +66,23 @@ class FileSource(Source):
         self._sorting_reader = reader if isinstance(reader, SortingReader) else None
         self.reader: Reader = self._sorting_reader or PartReader(reader)
         self._shuffler = Shuffler(shuffle)
+
         # The files found by the last scan, which may be none.
         self.files = files
         self._find_again = find_again
+
         # Partition names that must stay valid: those from earlier runs (`_known_names`), and those that this source
         # has given out (`_assigned_names`).
         self._known_names: frozenset[str] = frozenset()
         self._assigned_names: frozenset[str] = frozenset()
         self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
+
         # The files, keyed by the partition name of the whole file (FilePart.file). None until they are identified.
         self._files: Mapping[str, KnownFile] | None = None
         self._parts: Sequence[str] = ()
         self._counts: dict[tuple[str, Fingerprint], int] = {}
+
         self._notes: list[str] = []
         self._noted: set[str] = set()
         self._truncated: set[str] = set()
@@ -107,7 +111,8 @@ class FileSource(Source):
         the user.
         """
         with self._names_lock:
-            if self._files is None or not {*self._known_names, *self._parts}.issuperset(known):
+            has_new_names = not {*self._known_names, *self._parts}.issuperset(known)
+            if self._files is None or has_new_names:
                 self._assign_partition_names(known)
             self._known_names |= frozenset(known)
             notes = self._notes
@@ -172,13 +177,13 @@ class FileSource(Source):
             yield from read(self._resolve_file(partition, begin))
 
     def _call_with_file(
-        self, partition: str, question: Callable[[DataFile], _Response]
+        self, partition: str, function: Callable[[DataFile], _Response]
     ) -> _Response:
         try:
-            return question(self._resolve_file(partition, 0))
+            return function(self._resolve_file(partition, 0))
         except MovedError:
             self._rescan()
-            return question(self._resolve_file(partition, 0))
+            return function(self._resolve_file(partition, 0))
 
     def _resolve_file(self, partition: str, begin: int) -> KnownFile:
         name = FilePart.from_name(partition).file
@@ -192,16 +197,19 @@ class FileSource(Source):
         return replace(file, partition=partition)
 
     def _assign_partition_names(self, known: Collection[str]) -> None:
+        """Identify the files and divide them into partitions, keeping the `known` names valid."""
         if not {*self._known_names, *self._parts, *self._assigned_names}.issuperset(known):
             # `known` has names that this source has not seen, as from a checkpoint. Drop the names assigned so far.
             self._assigned_names = frozenset()
         self._known_names |= frozenset(known)
+
         in_use = {FilePart.from_name(name).file for name in self._known_names}
         named, notes = self._identify_files(in_use | self._assigned_names)
         self._assigned_names |= named.keys()
         self._files = dict(sorted(named.items(), key=lambda entry: natural_key(entry[0])))
         self._notes += [note for note in notes if note not in self._noted]
         self._noted.update(notes)
+
         known_parts: dict[str, list[FilePart]] = defaultdict(list)
         for part in map(FilePart.from_name, self._known_names):
             known_parts[part.file].append(part)
@@ -216,13 +224,15 @@ class FileSource(Source):
     def _file_parts(
         self, name: str, known: Sequence[FilePart], order: RecordOrder | None
     ) -> Sequence[FilePart]:
-        sorts = self._sorting_reader
-        if sorts is None and order is None:
+        """Return a file's partitions. New ones are shuffled in `order`, if it is given."""
+        sorting_reader = self._sorting_reader
+        if sorting_reader is None and order is None:
             return unsorted_file_parts(name, known, self._trained_offsets)
 
         def trained_in_file_order(part: FilePart, records: int) -> bool:
-            return sorts is not None and self._call_with_file(
-                part.name, lambda file: sorts.was_trained_unsorted(file, records, self._until_us)
+            return sorting_reader is not None and self._call_with_file(
+                part.name,
+                lambda file: sorting_reader.was_trained_unsorted(file, records, self._until_us),
             )
 
         try:
@@ -244,12 +254,16 @@ class FileSource(Source):
     def _count_records(self, name: str) -> int:
         """Count a file's records once and cache the count. Records appended later are left for the next run."""
         file = self._resolve_file(name, 0)
-        seen = (file.path, file.fingerprint)
-        if seen not in self._counts:
-            sorts = self._sorting_reader
-            count = sorts.count_records if sorts else partial(count_complete_records, self.reader)
-            self._counts[seen] = self._call_with_file(name, count)
-        return self._counts[seen]
+        cache_key = (file.path, file.fingerprint)
+        if cache_key not in self._counts:
+            sorting_reader = self._sorting_reader
+            count = (
+                sorting_reader.count_records
+                if sorting_reader
+                else partial(count_complete_records, self.reader)
+            )
+            self._counts[cache_key] = self._call_with_file(name, count)
+        return self._counts[cache_key]
 
     def _rescan(self) -> None:
         """List the files again to locate renamed ones. New files are ignored until the next run."""
@@ -268,8 +282,9 @@ class FileSource(Source):
             return ()
 
     def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
+        """Return the files that hold records, by partition name, and notices for the user."""
         partitions = KnownPartitions(known)
-        for _ in range(_MOST_LOOKS):
+        for _ in range(_MOST_SCANS):
             heads = []
             notes = []
             try:
@@ -284,11 +299,12 @@ class FileSource(Source):
                         # to identify the file, so read it again.
                         head = _reread_head(file, head)
                     heads.append(partitions.match_head(file, head))
-                named, more = assign_partition_names(heads, partitions)
+                named, naming_notes = assign_partition_names(heads, partitions)
             except MovedError:
                 self.files = self._list_files()
                 continue
-            return named, notes + more
+            return named, notes + naming_notes
+
         note = "files are being renamed or deleted faster than they can be identified; restart the job later"
         return {name: file for name, file in (self._files or {}).items() if name in known}, [note]
 
@@ -304,9 +320,12 @@ class FileSource(Source):
 
 def _may_be_empty(head: bytes) -> bool:
     """Return whether a file's first bytes are so few that the file may contain no records."""
-    return len(head.rstrip(b" ")) < _MOST_EMPTY_BYTES or (
-        len(head) < HEAD_BYTES and head.count(b"\n") < 2
-    )
+    if len(head.rstrip(b" ")) < _MOST_EMPTY_BYTES:
+        return True
+
+    # A longer file may consist of one wide header line.
+    is_whole_file = len(head) < HEAD_BYTES
+    return is_whole_file and head.count(b"\n") < 2
 
 
 def _is_complete_parquet(head: bytes) -> bool:

@@ -111,29 +111,33 @@ def _read_row_groups(
     context = ray.data.DataContext.get_current().copy()
     context.execution_options.preserve_order = True
     context.enable_progress_bars = False
-    shares = _split_into_tasks(groups)
+
+    tasks = _split_into_tasks(groups)
     # Ray Data starts a process for each declared CPU, and `--cluster local` declares far more than it has.
-    most_tasks = min(available_cpus(), len(shares))  # Ray warns of a limit that it cannot reach
-    pool = ray.data.TaskPoolStrategy(most_tasks if len(ray.nodes()) == 1 and shares else None)
+    most_tasks = min(available_cpus(), len(tasks))  # Ray warns of a limit that it cannot reach
+    is_single_node = len(ray.nodes()) == 1
+    pool = ray.data.TaskPoolStrategy(most_tasks if is_single_node else None)
+
     decode = partial(_decode_groups, file=file, select=select)
     with ray.data.DataContext.current(context):
         decoded = ray.data.from_items(
-            [{"groups": share} for share in shares], override_num_blocks=len(shares)
+            [{"groups": task} for task in tasks], override_num_blocks=len(tasks)
         ).map_batches(decode, batch_size=1, batch_format="pyarrow", compute=pool)
         batches = iter(decoded.iter_batches(batch_size=None, batch_format="pyarrow"))
     yield from batches
 
 
 def _split_into_tasks(groups: list[_RowGroup]) -> list[list[int]]:
-    shares: list[list[int]] = [[]]
+    """Return the row group numbers of each task, which decodes about _TASK_BYTES."""
+    tasks: list[list[int]] = [[]]
     size = 0
     for group in groups:
-        if shares[-1] and size + group.size_bytes > _TASK_BYTES:
-            shares.append([])
+        if tasks[-1] and size + group.size_bytes > _TASK_BYTES:
+            tasks.append([])
             size = 0
-        shares[-1].append(group.number)
+        tasks[-1].append(group.number)
         size += group.size_bytes
-    return shares
+    return tasks
 
 
 def _decode_groups(
@@ -145,8 +149,8 @@ def _decode_groups(
         stored = pq.ParquetFile(raw)
         for number in row_groups:
             group = stored.metadata.row_group(number)
-            n = rows_per_batch(group.num_rows, group.total_byte_size)
-            for batch in stored.iter_batches(n, row_groups=[number], columns=select):
+            batch_rows = rows_per_batch(group.num_rows, group.total_byte_size)
+            for batch in stored.iter_batches(batch_rows, row_groups=[number], columns=select):
                 yield pa.Table.from_batches([batch])
 
 
@@ -154,22 +158,23 @@ def _rebatch(
     tables: Iterator[pa.Table], groups: list[_RowGroup]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Split the rows at the same row group and batch boundaries as the local reader."""
-    held: list[pa.Table] = []
-    n_held = 0
+    buffered: list[pa.Table] = []
+    n_buffered = 0
     for group in groups:
-        n = rows_per_batch(group.rows, group.size_bytes)
-        for start in range(0, group.rows, n):
-            wanted = min(n, group.rows - start)
-            while n_held < wanted:
-                held.append(next(tables))
-                n_held += held[-1].num_rows
-            whole = pa.concat_tables(held)
-            done = group.first + start
+        batch_rows = rows_per_batch(group.rows, group.size_bytes)
+        for start in range(0, group.rows, batch_rows):
+            wanted = min(batch_rows, group.rows - start)
+            while n_buffered < wanted:
+                buffered.append(next(tables))
+                n_buffered += buffered[-1].num_rows
+
+            whole = pa.concat_tables(buffered)
+            first_row = group.first + start
             for batch in whole.slice(0, wanted).combine_chunks().to_batches():
-                yield done, batch
-                done += batch.num_rows
-            held = [whole.slice(wanted)]
-            n_held = n_held - wanted
+                yield first_row, batch
+                first_row += batch.num_rows
+            buffered = [whole.slice(wanted)]
+            n_buffered -= wanted
 
 
 def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:

@@ -48,14 +48,19 @@ class Prefetcher(CloseOnExit, Generic[T]):
             raise ValueError(f"depth must be at least 1, not {depth}")
         self._items = items
         self._depth = depth
+        # A full buffer is refilled once it has shrunk to this size.
+        self._refill_size = depth // 2
         self._close_s = close_s
+
         self._ready: deque[T] = deque()
         self._changed = threading.Condition()
         self._failure: BaseException | None = None
         self._finished = False
         self._closed = False
-        # Whether the consumer is waiting for an item, and whether the producer is waiting for space.
-        self._is_awaited = self._is_full = self._is_woken = False
+        self._is_awaited = False  # the consumer is waiting for an item
+        self._is_full = False  # the producer is waiting for space
+        self._is_woken = False  # wake() was called since the last wait
+
         self._thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
         self._thread.start()
 
@@ -78,7 +83,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
         """Wait for up to `count` items, and return them without taking them. Also return whether the wait timed out."""
         if not count:
             return [], False
-        count = min(count, self._depth // 2 + 1)  # the thread does not refill a fuller buffer
+        count = min(count, self._refill_size + 1)  # the thread does not refill a fuller buffer
         with self._changed:
             self._is_awaited = True
             is_complete = self._changed.wait_for(
@@ -106,18 +111,21 @@ class Prefetcher(CloseOnExit, Generic[T]):
                     ),
                     timeout_s,
                 )
-                self._is_awaited = self._is_woken = False
+                self._is_awaited = False
+                self._is_woken = False
+
         # Read this flag first, so that the last item is already queued if it is set.
         has_ended = self._finished
         if self._closed:
             raise StopIteration
         if self._ready:
             item = self._ready.popleft()
-            if self._is_full and len(self._ready) <= self._depth // 2:
+            if self._is_full and len(self._ready) <= self._refill_size:
                 self._notify()
             return item
         if not has_ended:
             return IDLE
+
         failure = self._failure
         self._failure = None
         if failure is not None:
@@ -171,7 +179,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
                 with self._changed:
                     self._is_full = True
                     self._changed.wait_for(
-                        lambda: len(self._ready) <= self._depth // 2 or self._closed
+                        lambda: len(self._ready) <= self._refill_size or self._closed
                     )
                     self._is_full = False
             if self._closed:

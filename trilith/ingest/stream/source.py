@@ -31,17 +31,18 @@ def read_with_context(
 
     Deleted records before `begin` are skipped without an error.
     """
-    at = max(0, begin - context)
+    offset = max(0, begin - context)
     while True:
-        chunks = read(at)
+        chunks = read(offset)
         try:
             for chunk in chunks:
-                at = chunk.span.end
+                offset = chunk.span.end
                 yield chunk
         except SourceError as error:
-            if at >= begin or not error.is_deleted:
+            if offset >= begin or not error.is_deleted:
                 raise
-            at = begin - (begin - at) // 8
+            # The oldest remaining offset is unknown, so retry with an eighth of the context.
+            offset = begin - (begin - offset) // 8
         else:
             return
         finally:
@@ -59,7 +60,10 @@ class Source(ABC):
     needs_saved_names: Whether partition names depend on when the source was opened. See keep_starts().
     """
 
-    is_live = may_grow = has_retention = needs_saved_names = False
+    is_live = False
+    may_grow = False
+    has_retention = False
+    needs_saved_names = False
 
     @abstractmethod
     def partitions(self) -> Sequence[str]:

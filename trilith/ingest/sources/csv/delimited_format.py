@@ -44,12 +44,15 @@ class DelimitedFormat:
                 f"delimiter {self.delimiter!r} has several characters, which cannot be combined "
                 "with quoting; set quote to null"
             )
+
         if self.quote is not None and (len(self.quote) != 1 or not self.quote.isascii()):
             raise SourceSpecError(f"invalid quote {self.quote!r}: use one ASCII character, or null")
         if self.newlines_in_values and self.quote is None:
             raise SourceSpecError("newlines_in_values needs a quote character; set quote")
+
         if not self.header and self.columns is None:
             raise SourceSpecError("a file without a header needs its field names in columns")
+
         try:
             codecs.getincrementaldecoder(self.encoding)().decode(b"")
             "".encode(self.encoding)

@@ -51,7 +51,7 @@ class AvazuReader(Reader):
         return [*self._reader.columns(file), "event_ts_us"]
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        instants: dict[str, int | None] = {}
+        hour_to_us: dict[str, int | None] = {}
         for chunk in self._reader.read(file, begin):
             if missing := {"click", "hour"} - set(chunk.columns.schema.names):
                 raise SourceError(
@@ -59,21 +59,23 @@ class AvazuReader(Reader):
                     0,
                     f"this is not an Avazu log: it has no column {', '.join(sorted(missing))}",
                 )
+
             hours = [str(hour) for hour in chunk.columns["hour"].to_pylist()]
-            for hour in set(hours) - instants.keys():
-                instants[hour] = _parse_hour_us(hour)
-            wrong = {
+            for hour in set(hours) - hour_to_us.keys():
+                hour_to_us[hour] = _parse_hour_us(hour)
+            rejections = {
                 row: "hour is not YYMMDDHH"
                 for row, hour in enumerate(hours)
-                if instants[hour] is None
+                if hour_to_us[hour] is None
             }
-            for row in wrong:  # do not cache invalid values, whose number is unbounded
-                instants.pop(hours[row], None)
-            good = reject_rows(chunk, wrong)
-            columns = {name: good.columns[name] for name in good.columns.schema.names}
-            times = [instants[str(hour)] for hour in good.columns["hour"].to_pylist()]
+            for row in rejections:  # do not cache invalid values, whose number is unbounded
+                hour_to_us.pop(hours[row], None)
+
+            accepted = reject_rows(chunk, rejections)
+            columns = {name: accepted.columns[name] for name in accepted.columns.schema.names}
+            times = [hour_to_us[str(hour)] for hour in accepted.columns["hour"].to_pylist()]
             columns["event_ts_us"] = pa.array(times, pa.int64())
-            yield replace(good, columns=pa.RecordBatch.from_pydict(columns))
+            yield replace(accepted, columns=pa.RecordBatch.from_pydict(columns))
 
 
 def _parse_hour_us(hour: str) -> int | None:

@@ -79,9 +79,12 @@ def _read_movies(ratings: DataFile, encoding: str) -> list[LookupTable]:
     stored = _read_sibling_table(ratings, "movies.dat", _double_colon_format(_MOVIES, encoding))
     if stored is None:
         return []
-    titles = [_split_title_and_year(str(title)) for title in stored["title"].to_pylist()]
+
+    titles_and_years = [_split_title_and_year(str(title)) for title in stored["title"].to_pylist()]
     genres = [str(names).split("|") for names in stored["genres"].to_pylist()]
-    return [_movie_attributes(stored, [t for t, _ in titles], [y for _, y in titles], genres)]
+    titles = [title for title, _ in titles_and_years]
+    years = [year for _, year in titles_and_years]
+    return [_movie_attributes(stored, titles, years, genres)]
 
 
 def _read_atomic_attributes(ratings: DataFile) -> list[LookupTable]:
@@ -89,10 +92,12 @@ def _read_atomic_attributes(ratings: DataFile) -> list[LookupTable]:
     name = PurePosixPath(ratings.path).name.partition(".inter")[0]
     atomic = DelimitedFormat("\t", quote=None, typed_header=True)
     attributes: list[LookupTable] = []
+
     user_columns = ("user_id", "gender", "age", "occupation", "zip_code")
     users = _read_sibling_table(ratings, f"{name}.user", atomic, select=user_columns)
     if users is not None:
         attributes.append(LookupTable("user_id", users.rename_columns(list(_USERS))))
+
     movie_columns = ("movie_id", "movie_title", "release_year", "class")
     movies = _read_sibling_table(ratings, f"{name}.item", atomic, select=movie_columns)
     if movies is not None:
@@ -119,12 +124,14 @@ def _read_sibling_table(
     file: DataFile, name: str, file_format: DelimitedFormat, select: Sequence[str] | None = None
 ) -> pa.RecordBatch | None:
     """Read the whole table called `name` in the folder of `file`, or return None if it is missing."""
-    beside = file.find_sibling(name)
-    if beside is None:
+    sibling = file.find_sibling(name)
+    if sibling is None:
         return None
-    chunks = list(DelimitedReader(file_format, select=select).read(beside, 0))
-    for bad in (bad for chunk in chunks for bad in chunk.rejected):
-        _log.warning("%s: record %d is ignored: %s", beside.path, bad.offset, bad.reason)
+
+    chunks = list(DelimitedReader(file_format, select=select).read(sibling, 0))
+    for chunk in chunks:
+        for record in chunk.rejected:
+            _log.warning("%s: record %d is ignored: %s", sibling.path, record.offset, record.reason)
     return concat_batches([chunk.columns for chunk in chunks]) if chunks else None
 
 
@@ -177,8 +184,8 @@ class JoinedReader:
             columns = {name: chunk.columns[name] for name in chunk.columns.schema.names}
             for attributes in self._attributes:
                 rows = pc.index_in(columns[attributes.key], attributes.table[attributes.key])
-                found = attributes.table.take(rows)
+                matches = attributes.table.take(rows)
                 columns |= {
-                    name: found[name] for name in found.schema.names if name != attributes.key
+                    name: matches[name] for name in matches.schema.names if name != attributes.key
                 }
             yield replace(chunk, columns=pa.RecordBatch.from_pydict(columns))

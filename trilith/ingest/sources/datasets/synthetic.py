@@ -190,15 +190,19 @@ class SyntheticSource(Source, Generic[SpecT]):
                 f"there is no such partition; the synthetic source has {len(names)}, ending with "
                 f"{names[-1]}",
             )
+
         number = names.index(partition)
         total = self._partition_length(number)
         if total is not None and begin > total:
             raise CutShortError(partition, begin, "the stream", total)
-        at = begin
-        while total is None or at < total:
-            end = at + self._chunk_rows if total is None else min(at + self._chunk_rows, total)
-            yield self._generate_chunk(partition, number, at, end)
-            at = end
+
+        offset = begin
+        while total is None or offset < total:
+            end = offset + self._chunk_rows
+            if total is not None:
+                end = min(end, total)
+            yield self._generate_chunk(partition, number, offset, end)
+            offset = end
 
     def _partition_length(self, number: int) -> int | None:
         if self.spec.records is None:
@@ -233,8 +237,9 @@ class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
         tag_offsets, interest_offsets = np.empty((2, n + 1), np.int32)
         noise = np.empty((spec.noise_columns, n), np.int64)
         clicks = np.empty(n, np.int8)
-        truth = np.empty(n, np.float64)
+        true_probabilities = np.empty(n, np.float64)
         malformed = np.empty(n, np.bool_)
+
         users = (spec.users, spec.user_exponent, spec.user_life_s)
         items = (spec.items, spec.item_exponent, spec.item_life_s)
         make_clicks(
@@ -255,9 +260,10 @@ class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
             interest_offsets,
             noise,
             clicks,
-            truth,
+            true_probabilities,
             malformed,
         )
+
         columns: dict[str, ArrowArray] = {
             name: arrow_array(values)
             for name, values in zip(_INTEGER_COLUMNS, integers, strict=True)
@@ -267,7 +273,7 @@ class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
         columns["user_age"] = arrow_array(reals[0])
         columns["item_price"] = arrow_array(reals[1])
         columns |= {f"noise_{k}": arrow_array(values) for k, values in enumerate(noise)}
-        return _event_chunk(partition, begin, columns, clicks, truth, malformed)
+        return _event_chunk(partition, begin, columns, clicks, true_probabilities, malformed)
 
 
 class WideSyntheticClicks(SyntheticSource[WideStreamSpec]):
@@ -291,8 +297,9 @@ class WideSyntheticClicks(SyntheticSource[WideStreamSpec]):
         categories = np.empty((spec.n_categorical, n), np.int64)
         numbers = np.empty((spec.n_numeric, n), np.float32)
         clicks = np.empty(n, np.int8)
-        truth = np.empty(n, np.float64)
+        true_probabilities = np.empty(n, np.float64)
         malformed = np.empty(n, np.bool_)
+
         make_wide_clicks(
             np.uint64(spec.seed),
             begin * spec.partitions + number,
@@ -305,14 +312,15 @@ class WideSyntheticClicks(SyntheticSource[WideStreamSpec]):
             categories,
             numbers,
             clicks,
-            truth,
+            true_probabilities,
             malformed,
         )
+
         times = spec.start_us + (indices * (1e6 / spec.records_per_s)).astype(np.int64)
         columns: dict[str, ArrowArray] = {"event_ts_us": arrow_array(times)}
         columns |= {f"C{k + 1}": arrow_array(values) for k, values in enumerate(categories)}
         columns |= {f"I{k + 1}": arrow_array(values) for k, values in enumerate(numbers)}
-        return _event_chunk(partition, begin, columns, clicks, truth, malformed)
+        return _event_chunk(partition, begin, columns, clicks, true_probabilities, malformed)
 
 
 def _check_stream_settings(records: int | None, malformed_share: float) -> None:
@@ -327,13 +335,14 @@ def _event_chunk(
     begin: int,
     columns: dict[str, ArrowArray],
     clicks: npt.NDArray[np.int8],
-    truth: F64,
+    true_probabilities: F64,
     malformed: Bool,
 ) -> EventChunk:
     columns["click"] = arrow_array(clicks)
-    columns["true_probability"] = arrow_array(truth)
+    columns["true_probability"] = arrow_array(true_probabilities)
     batch = pa.RecordBatch.from_pydict(columns)
     offsets = np.arange(begin, begin + len(clicks))
+
     rejected: list[RejectedRecord] = []
     if malformed.any():
         rejected = [

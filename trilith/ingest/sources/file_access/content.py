@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 BLOCK_BYTES = 1 << 20
 # How many bytes are reread to verify that the file's earlier content is unchanged.
-_WITNESS_BYTES = 4_096
+_SAMPLE_BYTES = 4_096
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, None),
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
@@ -83,14 +83,15 @@ class WatchedFile:
         return True
 
     def read(self, n_bytes: int = -1) -> bytes:
-        at = self._raw.tell()
+        position = self._raw.tell()
         data = self._raw.read(n_bytes)
-        self._end = max(self._end, at + len(data))
+        self._end = max(self._end, position + len(data))
+
         if data and self._appends:
-            if at == 0:
-                self._byte_samples["head"] = (0, data[:_WITNESS_BYTES])
-            tail = data[-_WITNESS_BYTES:]
-            self._byte_samples["tail"] = (at + len(data) - len(tail), tail)
+            if position == 0:
+                self._byte_samples["head"] = (0, data[:_SAMPLE_BYTES])
+            tail = data[-_SAMPLE_BYTES:]
+            self._byte_samples["tail"] = (position + len(data) - len(tail), tail)
         self.check_unchanged()
         return data
 
@@ -104,9 +105,9 @@ class WatchedFile:
         self._raw.close()
 
     def size_bytes(self) -> int:
-        at = self.tell()
+        position = self.tell()
         size = self.seek(0, os.SEEK_END)
-        self.seek(at)
+        self.seek(position)
         return size
 
     def check_unchanged(self) -> None:
@@ -116,10 +117,12 @@ class WatchedFile:
             return
         if not self._appends:
             raise FileChangedError("another process changed the file while it was being read")
-        if stamp[0] < self._end:
+
+        size_bytes, _ = stamp
+        if size_bytes < self._end:
             raise FileChangedError("another process truncated the file while it was being read")
-        for at, seen in self._byte_samples.values():
-            if os.pread(self._fd, len(seen), at) != seen:
+        for position, sample in self._byte_samples.values():
+            if os.pread(self._fd, len(sample), position) != sample:
                 raise FileChangedError("another process rewrote the file while it was being read")
         self._stamp = stamp
 
@@ -132,6 +135,7 @@ class WatchedFile:
         return self._fd is not None and os.fstat(self._fd).st_nlink == 0
 
     def _stat(self) -> tuple[int, int]:
+        """Return the file's size and modification time, or zeros for a remote file."""
         if self._fd is None:
             return (0, 0)
         stat = os.fstat(self._fd)
@@ -155,7 +159,7 @@ class TextContent:
         self._codec = detect_codec(cast("BinaryIO", self._raw), file.codec)
         # A compressed file is complete, so it is never followed.
         self._follows = file.bookmarks is not None and self._codec is None
-        self._is_wide = False
+        self._is_wide = False  # whether the text is transcoded, as UTF-16 is
         self._stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
 
     def __enter__(self) -> Self:
@@ -182,33 +186,35 @@ class TextContent:
         truncated, corrupt or changed file yields every byte before the damage and then raises
         BrokenStreamError. Raises SourceError for a known binary format.
         """
-        wide: codecs.IncrementalDecoder | None = None
-        old_mac = False
+        wide_decoder: codecs.IncrementalDecoder | None = None
+        has_cr_line_ends = False
         for i, block in enumerate(self.read_bytes()):
             if i == 0:
-                block, wide = self._detect_encoding(block)
-                self._is_wide = wide is not None
-            if wide is not None:
-                block = _as_utf8(wide, block)
+                block, wide_decoder = self._detect_encoding(block)
+                self._is_wide = wide_decoder is not None
+            if wide_decoder is not None:
+                block = _as_utf8(wide_decoder, block)
             if i == 0:
-                old_mac = b"\r" in block[:-1] and b"\n" not in block
-            yield block.replace(b"\r", b"\n") if old_mac else block
-        if wide is not None:
-            _as_utf8(wide, b"", final=True)
+                has_cr_line_ends = b"\r" in block[:-1] and b"\n" not in block
+            yield block.replace(b"\r", b"\n") if has_cr_line_ends else block
+        if wide_decoder is not None:
+            _as_utf8(wide_decoder, b"", final=True)
 
     def _detect_encoding(self, block: bytes) -> tuple[bytes, codecs.IncrementalDecoder | None]:
         """Return the first block without a UTF-8 BOM, and any UTF-16/32 decoder. Raises SourceError."""
-        for signature, what in _SIGNATURES:
+        for signature, problem in _SIGNATURES:
             if block.startswith(signature):
-                raise SourceError(self._file.partition, 0, f"{self._file} {what}")
+                raise SourceError(self._file.partition, 0, f"{self._file} {problem}")
         if is_tfrecord(block):
             raise SourceError(self._file.partition, 0, f"{self._file} needs format: tfrecord")
+
         encoding = None if is_ascii_compatible(self.encoding) else self.encoding
-        for mark, marked in _BYTE_ORDER_MARKS:
+        for mark, marked_encoding in _BYTE_ORDER_MARKS:
             if block.startswith(mark):
-                encoding = marked
+                encoding = marked_encoding
                 block = block.removeprefix(codecs.BOM_UTF8)
                 break
+
         if encoding is None:
             return block, None
         self.encoding = "utf-8"
@@ -228,6 +234,8 @@ class TextContent:
                 return
             delivered += len(block)
             yield block
+
+        # A decompressor drops the valid start of the block in which it fails.
         if self._codec is not None and not isinstance(failure, FileChangedError):
             rest = salvage_bytes(cast("BinaryIO", self._raw), self._codec, delivered, BLOCK_BYTES)
             if rest:
@@ -249,14 +257,15 @@ def read_error(file: DataFile, at: int, error: Exception) -> SourceError:
         return MovedError(
             file.partition, at, f"{file} was overwritten; its unread records are lost"
         )
+
     if is_changed:
-        what = f"cannot be read to its end: {error}"
+        problem = f"cannot be read to its end: {error}"
         advice = "Restart the job to read the file's current content"
     else:
-        what = f"is truncated or damaged from here on ({error})"
+        problem = f"is truncated or damaged from here on ({error})"
         advice = "Copy the file again"
     return SourceError(
-        file.partition, at, f"{file} {what}; the earlier records are valid. {advice}"
+        file.partition, at, f"{file} {problem}; the earlier records are valid. {advice}"
     )
 
 

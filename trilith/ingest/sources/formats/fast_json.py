@@ -32,7 +32,9 @@ _EXACT = 2.0**53
 def supports_fast_path(schema: pa.Schema) -> bool:
     """Return whether the fast path supports a schema, which needs scalar top-level members."""
     names = schema.names
-    is_flat = len(set(names)) == len(names) > 0 and not any("." in name for name in names)
+    if not names or len(set(names)) < len(names):
+        return False
+    is_flat = not any("." in name for name in names)
     return is_flat and _PLAIN.issuperset(schema.types)
 
 
@@ -58,16 +60,16 @@ def _has_one_object_per_line(data: bytes) -> bool:
     try:
         if not data.isascii():
             data.decode()
-        objects = len(_check_objects(data))
+        n_objects = len(_check_objects(data))
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return False
 
     raw = np.frombuffer(data, np.uint8)
-    ends = np.flatnonzero(raw == _NEWLINE)
-    lasts = ends - 1 - (raw[ends - 1] == _RETURN)
+    line_ends = np.flatnonzero(raw == _NEWLINE)
+    last_chars = line_ends - 1 - (raw[line_ends - 1] == _RETURN)
     # Inside an object, `{` never follows `}`, so no object continues on the next line.
-    are_closed = (raw[lasts] == _CLOSES).all() and (raw[ends[:-1] + 1] == _OPENS).all()
-    return bool(are_closed) and objects == len(ends)
+    are_closed = (raw[last_chars] == _CLOSES).all() and (raw[line_ends[:-1] + 1] == _OPENS).all()
+    return bool(are_closed) and n_objects == len(line_ends)
 
 
 def _matches_general_parser(column: Any) -> bool:

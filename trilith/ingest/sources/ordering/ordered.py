@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.model.assembly.event_time import EventTimeSpec
 
+# An event time that is further than this beyond the trained ones counts as a clock error.
 _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
@@ -89,29 +90,35 @@ class OrderedReader(Reader):
         Yields nothing if the file cannot be read to its end, because a partial file cannot be sorted.
         """
         with self._partition_locks.setdefault(file.partition, threading.Lock()):
-            whole = self._in_use.get(file.partition)
-            if whole is None and (chunks := list(self._reader.read(replace(file, skim=None), 0))):
-                whole = self._in_use[file.partition] = self._sort_records(file, chunks)
-                del chunks
-        if whole is None and not begin:
+            sorted_file = self._in_use.get(file.partition)
+            if sorted_file is None:
+                chunks = list(self._reader.read(replace(file, skim=None), 0))
+                if chunks:
+                    sorted_file = self._sort_records(file, chunks)
+                    self._in_use[file.partition] = sorted_file
+                del chunks  # free the unsorted copy while this generator runs
+
+        if sorted_file is None and not begin:
             return
-        if whole is None:
+        if sorted_file is None:
             raise CutShortError(file.partition, begin, str(file), 0)
-        n = whole.columns.num_rows
-        total = whole.records
+        n_valid = sorted_file.columns.num_rows
+        total = sorted_file.records
         if begin > total:
             raise CutShortError(file.partition, begin, str(file), total)
-        for at in range(begin, total, self._chunk_rows):
-            end = min(at + self._chunk_rows, total)
-            rows = whole.columns.slice(min(at, n), max(min(end, n) - at, 0))
-            bad = whole.rejected[max(at - n, 0) : max(end - n, 0)]
+
+        # Positions below n_valid are rows. The rejected records follow them, and then the skipped ones.
+        for start in range(begin, total, self._chunk_rows):
+            end = min(start + self._chunk_rows, total)
+            rows = sorted_file.columns.slice(min(start, n_valid), max(min(end, n_valid) - start, 0))
+            rejected = sorted_file.rejected[max(start - n_valid, 0) : max(end - n_valid, 0)]
             yield EventChunk(
-                Span(file.partition, at, end),
-                np.arange(at, at + rows.num_rows),
+                Span(file.partition, start, end),
+                np.arange(start, start + rows.num_rows),
                 rows,
-                bad,
-                skipped=end - at - rows.num_rows - len(bad),
-                order=whole.order,
+                rejected,
+                skipped=end - start - rows.num_rows - len(rejected),
+                order=sorted_file.order,
             )
 
     def count_records(self, file: DataFile) -> int:
@@ -145,6 +152,7 @@ class OrderedReader(Reader):
             raise SourceError(
                 file.partition, 0, f"no column {self._by!r} to order by; there are {names}"
             )
+
         keys, unusable = self._sort_keys(whole.columns)
         values = {row: format_scalar(whole.columns[self._by][row]) for row in unusable}
         usable_only = reject_rows(whole, unusable, values)
@@ -159,20 +167,29 @@ class OrderedReader(Reader):
                 f"cannot sort by {self._by} of type {keys.type}; choose a column of numbers, times "
                 "or strings",
             ) from error
-        n = len(order)
-        rejected = [replace(record, offset=n + i) for i, record in enumerate(usable_only.rejected)]
-        last = np.array([record.offset for record in usable_only.rejected], np.int64)
-        before = np.append(usable_only.offsets[order.to_numpy()], last)
-        return _SortedFile(usable_only.columns.take(order), rejected, before, whole.span.end)
+
+        n_valid = len(order)
+        rejected = [
+            replace(record, offset=n_valid + i) for i, record in enumerate(usable_only.rejected)
+        ]
+        rejected_offsets = np.array([record.offset for record in usable_only.rejected], np.int64)
+        unsorted_offsets = np.append(usable_only.offsets[order.to_numpy()], rejected_offsets)
+        return _SortedFile(
+            usable_only.columns.take(order), rejected, unsorted_offsets, whole.span.end
+        )
 
     def _sort_keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
+        """Return each row's sort key, and the rejection reason of each row that has none."""
         if self._event_time is None:
             keys, usable = _to_sortable(columns[self._by])
-            nothing = f"{self._by} has no value to order by"
-            return keys, dict.fromkeys(np.flatnonzero(~usable).tolist(), nothing)
+            reason = f"{self._by} has no value to order by"
+            return keys, dict.fromkeys(np.flatnonzero(~usable).tolist(), reason)
+
         rows = InputRows(columns, np.empty(0, np.int64))
         times = self._event_time.extract(rows)
-        return arrow_array(times), {row: why.reason for row, why in rows.rejections.items()}
+        return arrow_array(times), {
+            row: rejection.reason for row, rejection in rows.rejections.items()
+        }
 
     def columns(self, file: DataFile) -> Sequence[str]:
         return self._reader.columns(file)
@@ -198,6 +215,7 @@ def _text_to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
         if 2 * are_times.sum() >= len(column):
             return arrow_array(times), are_times
         return column, _as_mask(pc.not_equal(column, pa.scalar("")))
+
     numbers = pc.if_else(numeric.fill_null(False), column, "0")
     try:
         return numbers.cast(pa.int64()), are_numbers

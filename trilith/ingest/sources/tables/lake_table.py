@@ -118,9 +118,13 @@ class TableFolder:
     def locate(self, url: str) -> tuple[str, str, Any]:
         """Return the name, the path and the file system of a file that a log refers to by URL."""
         scheme, is_remote, _ = url.replace("file://", "", 1).partition("://")
-        own = self.filesystem.protocol
+        url_protocol = scheme if is_remote else "file"
+        folder_protocols = self.filesystem.protocol
+        if isinstance(folder_protocols, str):
+            folder_protocols = [folder_protocols]
+
         filesystem = self.filesystem
-        if (scheme if is_remote else "file") not in ([own] if isinstance(own, str) else own):
+        if url_protocol not in folder_protocols:
             filesystem, _ = resolve_filesystem(url if is_remote else "/")
         path: str = filesystem._strip_protocol(url)  # noqa: SLF001
         return path.removeprefix(f"{self.root}/"), path, filesystem
