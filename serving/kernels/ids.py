@@ -29,6 +29,16 @@ _SPACE = 0x20
 # _CLIP, and log1p is extended below its edge. _LARGEST also limits the weights of lists.
 _LARGEST, _CLIP, _LOG1P_EDGE = 1e12, 1e14, -0.999
 
+# The columns of the rules of cells_to_inputs(). _SOURCE is the column of the request.
+_SOURCE, _INPUT, _TRANSFORM, _MEAN, _SCALE, _IS_REQUIRED, _IS_LEARNED, _ROUNDS = range(8)
+# Indices into TRANSFORMS.
+_LOG1P, _SIGNED_LOG1P, _SQRT = range(1, 4)
+
+_PARENTHESIS = ord("(")
+_BRACE = ord("{")
+_CASE_BIT = 0x20  # turns "[" into "{"
+_SLOT_SHIFT = 48
+
 
 class IdRule(NamedTuple):
     """A feature's settings for cells_to_fids().
@@ -55,14 +65,17 @@ def _next_part(body: U8, at: Int, end: Int, separator: Int) -> tuple[Int, Int, I
 
     Brackets may enclose a list, and control characters and some ranges of Unicode may be whitespace.
     """
-    begin, is_unusual = at, False
+    begin = at
+    is_unusual = False
     while at < end and load(body, at) != separator:
         byte = np.int64(load(body, at))
-        is_unusual |= (byte < _SPACE) | (byte == 0x28) | (byte | 0x20 == 0x7B)
+        is_unusual |= (byte < _SPACE) | (byte == _PARENTHESIS) | (byte | _CASE_BIT == _BRACE)
         if byte >= 0xC2:
+            # In UTF-8, these prefixes cover U+0085 and U+00A0, U+1680, U+2000 to U+205F, and U+3000.
             pair = byte << 8 | np.int64(body[at + 1])
             is_unusual |= byte == 0xC2 or pair == 0xE19A or pair | 1 == 0xE281 or pair == 0xE380
         at += 1
+
     end = at
     if separator != NO_SEPARATOR:
         while begin < end and body[begin] == _SPACE:
@@ -79,6 +92,8 @@ def _scalar_identity(kind: Int, word: Int, identities: U64) -> tuple[np.uint64, 
         return integer_identity(np.uint64(word)), False
     if kind == BOOLEAN:
         return identities[word], False
+
+    # A whole float counts as an integer, and NaN as missing. Any other float is unusual.
     number = np.int64(word).view(np.float64)
     if kind == NUMBER and abs(number) < 2.0**53 and number == np.int64(number):
         return integer_identity(np.uint64(np.int64(number))), False
@@ -114,7 +129,8 @@ def _read_weights(kinds: U8, words: I64, cell: Int, weights: F32, begin: Int, en
     if last - first != end - begin:
         return False
     for value in range(first, last):
-        kind, word = kinds[value], words[value]
+        kind = kinds[value]
+        word = words[value]
         weight = np.float64(np.int64(word).view(np.float64) if kind == NUMBER else word)
         if not (kind & (INTEGER | NUMBER) and abs(weight) <= _LARGEST):
             return False
@@ -141,8 +157,11 @@ def _select_entries(
     """Reduce a list that still has its missing values as IdSequence.extract() does, and return its new end."""
     if end - begin == 1 and fids[begin] == gap:
         return begin
+
     if rule[_PADDING] != NO_PADDING:
-        end = _remove_fid(fids, weights, begin, end, np.uint64(rule[_SLOT] << 48 | rule[_PADDING]))
+        end = _remove_fid(
+            fids, weights, begin, end, np.uint64(rule[_SLOT] << _SLOT_SHIFT | rule[_PADDING])
+        )
     if rule[_REVERSES]:
         for low in range(begin, (begin + end) // 2):
             high = begin + end - 1 - low
@@ -174,67 +193,101 @@ def cells_to_fids(
 ) -> tuple[Int, Int, Int]:
     """Fill the arrays of a FieldIds, and return its numbers of shared fields, IDs and unusual features.
 
-    rules: An IdRule for each feature. aliases: See texts_to_fids(). unusual: Receives indices of `rules`.
+    rules: An IdRule for each feature.
+    aliases: See texts_to_fids().
+    unusual: Receives indices of `rules`.
     offsets, weights: Empty if no feature needs them.
     """
     thread = release_gil_if(len(words) > BRIEF)
-    at: Int = np.int64(0)
+    fid_count: Int = np.int64(0)
     fields = shared = entries = flagged = 0
     is_plain = len(offsets) == 0 and len(identities) == _MISSING + 1
-    for side in range(2):
+
+    # The first pass writes the features that all candidates share, and the second pass the others.
+    for per_candidate in range(2):
         shared = fields
         for feature in range(len(rules)):
             rule = rules[feature]
-            column, separator, longest = rule[_COLUMN], rule[_SEPARATOR], rule[_LONGEST]
-            if varies[column] != side:
+            column = rule[_COLUMN]
+            separator = rule[_SEPARATOR]
+            longest = rule[_LONGEST]
+            if varies[column] != per_candidate:
                 continue
             order[fields] = rule[_FIELD]
             fields += 1
-            prefix, is_list, paired = np.uint64(rule[_SLOT] << 48), longest > 0, rule[_WEIGHTS]
-            is_unusual = paired != NO_COLUMN and varies[paired] != side
+
+            prefix = np.uint64(rule[_SLOT] << _SLOT_SHIFT)
+            is_list = longest > 0
+            weight_column = rule[_WEIGHTS]
+            is_unusual = weight_column != NO_COLUMN and varies[weight_column] != per_candidate
             # Missing values keep their places until weights are matched and a sequence is cut.
-            is_positional = paired != NO_COLUMN or rule[_LAST] > 0
+            is_positional = weight_column != NO_COLUMN or rule[_LAST] > 0
             drops = is_list and not is_positional
-            start, stop = firsts[column], firsts[column] + (size if side else 1)
+            start = firsts[column]
+            stop = firsts[column] + (size if per_candidate else 1)
+
             # Plain integers are the most common values, and take a fraction of the time in a loop of their own.
             while is_plain and start < stop and load(kinds, start) == INTEGER:
-                store(fids, at, prefix | integer_identity(np.uint64(load(words, start))))
-                start, at = start + 1, at + 1
+                store(fids, fid_count, prefix | integer_identity(np.uint64(load(words, start))))
+                start = start + 1
+                fid_count = fid_count + 1
+
+            # Each cell becomes one entry, which is an ID or a list of IDs.
             for cell in range(start, stop):
-                before = at
+                entry_start = fid_count
                 first, last = _value_cells(kinds, words, cell) if is_list else (cell, cell + 1)
                 for value in range(first, last):
-                    kind, word = load(kinds, value), load(words, value)
+                    kind = load(kinds, value)
+                    word = load(words, value)
                     if kind != TEXT:
-                        identity, is_other = _scalar_identity(kind, word, identities)
-                        at = _append_fid(fids, at, prefix, identity, identities, drops)
-                        is_unusual |= is_other
+                        identity, is_unusual_value = _scalar_identity(kind, word, identities)
+                        fid_count = _append_fid(
+                            fids, fid_count, prefix, identity, identities, drops
+                        )
+                        is_unusual |= is_unusual_value
                         continue
-                    rest, text_end = word >> 32, word & LOW_HALF
-                    while rest <= text_end:
-                        begin, end, rest = rest, text_end, text_end + 1
+
+                    # A string is one ID, unless the feature is a list, which splits it at the separator.
+                    next_part = word >> 32
+                    text_end = word & LOW_HALF
+                    while next_part <= text_end:
+                        begin = next_part
+                        end = text_end
+                        next_part = text_end + 1
                         if is_list:
-                            begin, end, rest, is_other = _next_part(body, begin, end, separator)
-                            is_unusual |= is_other
-                        identity, is_other = fid_of_text(
+                            begin, end, next_part, is_unusual_value = _next_part(
+                                body, begin, end, separator
+                            )
+                            is_unusual |= is_unusual_value
+                        identity, is_unusual_value = fid_of_text(
                             body, begin, end, np.uint64(0), identities[_MISSING], aliases
                         )
-                        at = _append_fid(fids, at, prefix, identity, identities, drops)
-                        is_unusual |= is_other
+                        fid_count = _append_fid(
+                            fids, fid_count, prefix, identity, identities, drops
+                        )
+                        is_unusual |= is_unusual_value
+
+                # Finish the entry: match its weights, cut it, and record its end.
                 if len(offsets):
                     if is_positional:
-                        if paired != NO_COLUMN and not is_unusual:
-                            own = firsts[paired] + cell - start
-                            is_unusual = not _read_weights(kinds, words, own, weights, before, at)
+                        if weight_column != NO_COLUMN and not is_unusual:
+                            weight_cell = firsts[weight_column] + cell - start
+                            is_unusual = not _read_weights(
+                                kinds, words, weight_cell, weights, entry_start, fid_count
+                            )
                         gap = prefix | identities[_MISSING]
-                        at = _select_entries(rule, gap, fids, weights, before, at)
-                    is_unusual |= is_list and at - before > longest
+                        fid_count = _select_entries(
+                            rule, gap, fids, weights, entry_start, fid_count
+                        )
+                    is_unusual |= is_list and fid_count - entry_start > longest
                     entries += 1
-                    store(offsets, entries, at)
+                    store(offsets, entries, fid_count)
+
+            # The next feature overwrites this index, unless the count advances.
             unusual[flagged] = feature
             flagged += is_unusual
     restore_gil(thread)
-    return shared, at, flagged
+    return shared, fid_count, flagged
 
 
 @with_signature(matrices="rules out")
@@ -256,35 +309,47 @@ def cells_to_inputs(
     markers: The numbers that count as missing.
     unusual: Receives indices of `rules`, whose number is returned.
     """
-    thread, flagged = release_gil_if(len(words) > BRIEF), 0
+    thread = release_gil_if(len(words) > BRIEF)
+    flagged = 0
+
     for feature in range(len(rules)):
-        column, place, transform = int(rules[feature, 0]), int(rules[feature, 1]), rules[feature, 2]
-        is_usual, is_learned = True, rules[feature, 6] != 0
+        column = int(rules[feature, _SOURCE])
+        place = int(rules[feature, _INPUT])
+        transform = rules[feature, _TRANSFORM]
+        is_usual = True
+        is_learned = rules[feature, _IS_LEARNED] != 0
         for i in range(len(out)):
             if i and not varies[column]:
                 out[i, place] = out[0, place]
                 continue
-            kind, word = kinds[firsts[column] + i], words[firsts[column] + i]
+
+            # Read the value. A missing one leaves `out` as it is.
+            kind = kinds[firsts[column] + i]
+            word = words[firsts[column] + i]
             x = np.float64(np.int64(word).view(np.float64) if kind == NUMBER else word)
             is_usual &= kind != TEXT
             is_missing = kind == NOTHING or x != x
             for marker in range(len(markers)):
                 is_missing |= x == markers[marker]
             if is_missing:
-                is_usual &= rules[feature, 5] == 0
+                is_usual &= rules[feature, _IS_REQUIRED] == 0
                 continue
-            x = np.float64(np.float32(x)) if rules[feature, 7] and abs(x) < 2.0**24 else x
+
+            # Round, clip, transform and scale the value. A result of NaN fails the last check.
+            x = np.float64(np.float32(x)) if rules[feature, _ROUNDS] and abs(x) < 2.0**24 else x
             if is_learned and _CLIP < abs(x) < math.inf:
                 x = np.float64(math.copysign(_CLIP, x))
             value = float(x)
-            if transform == 1:
+            if transform == _LOG1P:
                 value = math.log1p(x) if x >= _LOG1P_EDGE else math.nan
-            elif transform == 2:
+            elif transform == _SIGNED_LOG1P:
                 value = math.copysign(math.log1p(abs(x)), x)
-            elif transform == 3:
+            elif transform == _SQRT:
                 value = math.sqrt(x)
-            out[i, place] = value = (value - rules[feature, 3]) / rules[feature, 4]
+            out[i, place] = value = (value - rules[feature, _MEAN]) / rules[feature, _SCALE]
             is_usual &= bool(abs(value) <= (_CLIP if is_learned else _LARGEST))
+
+        # The next feature overwrites this index, unless the count advances.
         unusual[flagged] = feature
         flagged += not is_usual
     restore_gil(thread)

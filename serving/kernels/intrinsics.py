@@ -75,18 +75,20 @@ def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: A
     sig = types.int64(entries, types.int64, types.uint64, types.uint64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        i8, i32, i64 = ir.IntType(8), ir.IntType(32), ir.IntType(64)
+        i8 = ir.IntType(8)
+        i32 = ir.IntType(32)
+        i64 = ir.IntType(64)
         lanes = ir.VectorType(i64, _PLACES)
-        every = ir.Constant(ir.VectorType(i32, _PLACES), [0] * _PLACES)
-        nothing = ir.Constant(lanes, ir.Undefined)
+        all_from_lane_0 = ir.Constant(ir.VectorType(i32, _PLACES), [0] * _PLACES)
+        undefined = ir.Constant(lanes, ir.Undefined)
         pointer = builder.bitcast(
             address_of(context, builder, signature.args[0], args[0], args[1]), lanes.as_pointer()
         )
         line = builder.load(pointer, align=64)
 
         def broadcast(value: Any) -> Any:
-            first_lane = builder.insert_element(nothing, value, i32(0))
-            return builder.shuffle_vector(first_lane, nothing, every)
+            first_lane = builder.insert_element(undefined, value, i32(0))
+            return builder.shuffle_vector(first_lane, undefined, all_from_lane_0)
 
         def to_bitmask(lanes_equal: Any) -> Any:
             return builder.zext(builder.bitcast(lanes_equal, i8), i64)

@@ -66,7 +66,7 @@ _PLACE_MASK = PLACES - 1
 
 # The results of one attempt to read a row.
 _READ = 0
-_OVERDUE = 1
+_OVERDUE = 1  # the row has expired
 _OTHER = 2  # the slot holds another fid
 _CHANGED = 3  # the entry changed during the read
 
@@ -107,15 +107,21 @@ def _read_row(
     """Probe for one row and read it, retrying on concurrent changes. Return False if there is no row."""
     mixed = hash_fid(arrays, fid)
     tag = hash_tag(mixed)
-    lines, area = word & LINES_MASK, index_offset(arrays, word)
+    lines = word & LINES_MASK
+    area = index_offset(arrays, word)
     line = home_line(mixed, lines)
+
     for _ in range(lines):
         begin = area + line * PLACES
-        found = match_entries(arrays.entries, begin, TAG_BITS, tag)
-        hits = found & ANY_PLACE
+
+        # The low PLACES bits mark entries with this tag, and the higher bits mark never-used entries.
+        matches = match_entries(arrays.entries, begin, TAG_BITS, tag)
+        hits = matches & ANY_PLACE
         while hits != 0:
             place = begin + lowest_bit(hits)
             hits &= hits - 1
+
+            # Retry until a read of this entry overlaps no change.
             while True:
                 writes = load_acquire(arrays.header, WRITES)
                 entry = load_acquire(arrays.entries, place)
@@ -128,7 +134,9 @@ def _read_row(
                     return bool(result == _READ)
                 if result == _OTHER:
                     break
-        if found > ANY_PLACE:
+
+        # A never-used entry ends the search.
+        if matches > ANY_PLACE:
             return False
         line = line + 1 if line + 1 < lines else 0
     return False
@@ -155,32 +163,39 @@ def _match_group(
     probing.
     """
     lines = word & LINES_MASK
-    first = index_offset(arrays, word)
-    behind = first + lines * PLACES
+    area = index_offset(arrays, word)
+    area_end = area + lines * PLACES
     for at in range(end - begin):
         store(homes, RING + at, np.int64(begin + at))
     pending: Int = end - begin
+
+    # Each round probes one line for each pending ID. An ID stays pending if its line is full, which means
+    # that the line has neither its tag nor a never-used entry.
     for _ in range(lines):
-        left = np.int64(0)
+        still_pending = np.int64(0)
         for at in range(RING, RING + pending):
             k = load(homes, at)
-            line, tag = load(homes, k), load(entries, k)
-            found = match_entries(arrays.entries, line, TAG_BITS, tag)
+            line = load(homes, k)
+            tag = load(entries, k)
+            matches = match_entries(arrays.entries, line, TAG_BITS, tag)
             # Avoid branches, because the CPU cannot predict where an entry is.
-            is_full = found == 0
-            following = line + PLACES
-            following = first if following == behind else following
-            place = line + (lowest_bit(found | _NO_PLACE) & _PLACE_MASK)
+            is_full = matches == 0
+            next_line = line + PLACES
+            next_line = area if next_line == area_end else next_line
+
+            # Without a match, this loads an arbitrary entry of the line, which the tag check discards.
+            place = line + (lowest_bit(matches | _NO_PLACE) & _PLACE_MASK)
             entry = load_acquire(arrays.entries, place)
             entry = entry if entry & TAG_BITS == tag else _NO_ENTRY
             _prefetch_row(arrays, form, entry)
-            prefetch_line(arrays.entries, following if is_full else line)
-            place = place if found & ANY_PLACE != 0 else np.int64(-1)
-            store(homes, k, following if is_full else place)
+            prefetch_line(arrays.entries, next_line if is_full else line)
+
+            place = place if matches & ANY_PLACE != 0 else np.int64(-1)
+            store(homes, k, next_line if is_full else place)
             store(entries, k, tag if is_full else entry)
-            store(homes, RING + left, k)
-            left += is_full
-        pending = left
+            store(homes, RING + still_pending, k)
+            still_pending += is_full
+        pending = still_pending
         if pending == 0:
             break
 
@@ -196,55 +211,74 @@ def _read_all_rows(
     homes: I64,
     entries: U64,
 ) -> Int:
+    """Read all rows through the index that `word` selects, and return the number of misses.
+
+    Groups of IDs pass through three stages, one per step, so that each stage's prefetches have time to arrive.
+    `homes` and `entries` are ring buffers between the stages. `writes_before` is the write counter from just
+    before the entries of the group in stage 3 were loaded.
+    """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
     clock_s = load_acquire(arrays.header, CLOCK_S)
-    lines, area = word & LINES_MASK, index_offset(arrays, word)
+    lines = word & LINES_MASK
+    area = index_offset(arrays, word)
     missing = np.int64(0)
     writes = writes_before = load_acquire(arrays.header, WRITES)
+
     for step in range(groups + _STAGES - 1):
+        # Stage 1: hash the IDs, and prefetch their index lines.
         if step < groups:
             begin = step * GROUP
-            at = begin & _WRAP
+            ring_at = begin & _WRAP
             for k in range(min(n - begin, GROUP)):
                 mixed = hash_fid(arrays, load(fids, begin + k))
                 line = area + home_line(mixed, lines) * PLACES
-                store(homes, at + k, line)
-                store(entries, at + k, hash_tag(mixed))
+                store(homes, ring_at + k, line)
+                store(entries, ring_at + k, hash_tag(mixed))
                 prefetch_line(arrays.entries, line)
+
+        # Stage 2: find the previous group's entries, and prefetch their rows.
         if 1 <= step <= groups:
             begin = (step - 1) * GROUP
-            at = begin & _WRAP
-            writes_before, writes = writes, load_acquire(arrays.header, WRITES)
-            _match_group(arrays, form, word, at, at + min(n - begin, GROUP), homes, entries)
+            ring_at = begin & _WRAP
+            writes_before = writes
+            writes = load_acquire(arrays.header, WRITES)
+            _match_group(
+                arrays, form, word, ring_at, ring_at + min(n - begin, GROUP), homes, entries
+            )
+
+        # Stage 3: copy the rows of the group before that. A tag collision or a change needs a full probe.
         if step < _STAGES - 1:
             continue
         begin = (step - 2) * GROUP
         if step > groups:
             writes_before = writes
-        is_late = False
+        must_probe = False
         while True:
             absent = np.int64(0)
             for i in range(begin, min(n, begin + GROUP)):
-                fid, place, entry = load(fids, i), load(homes, i & _WRAP), load(entries, i & _WRAP)
-                to = i * form.width
+                fid = load(fids, i)
+                place = load(homes, i & _WRAP)
+                entry = load(entries, i & _WRAP)
+                out_at = i * form.width
                 result: Int = _OVERDUE  # treated as a missing row
                 if place >= 0:
                     result = _CHANGED
-                    if entry != _NO_ENTRY and not is_late:
+                    if entry != _NO_ENTRY and not must_probe:
                         result = _read_slot(
-                            arrays, form, rules, place, entry, fid, clock_s, out, to
+                            arrays, form, rules, place, entry, fid, clock_s, out, out_at
                         )
                     if result == _OTHER or result == _CHANGED:
-                        has_row = _read_row(arrays, form, rules, word, fid, clock_s, out, to)
+                        has_row = _read_row(arrays, form, rules, word, fid, clock_s, out, out_at)
                         result = _READ if has_row else _OVERDUE
                 if result != _READ:
                     absent += 1
-                    write_initial_weights(form, rules, fid, out, to)
+                    write_initial_weights(form, rules, fid, out, out_at)
+
             # After this many writes, an entry that looks unchanged may have been reused.
-            if is_late or load_acquire(arrays.header, WRITES) - writes_before < _MOST_WRITES:
+            if must_probe or load_acquire(arrays.header, WRITES) - writes_before < _MOST_WRITES:
                 break
-            is_late = True
+            must_probe = True
         missing += absent
     return missing
 
@@ -284,6 +318,7 @@ def read_rows(
         bits_to_float(np.uint32(load(numbers, 7))),
         np.uint64(load(numbers, 8)),
     )
+
     thread = release_gil_if(len(fids) > BRIEF)
     while True:
         word = load_acquire(header, INDEX)

@@ -19,9 +19,14 @@ _SLOT_SHIFT = np.uint64(48)
 _Q2_13_STEP = np.float32(2.0**-13)
 _Q2_13_NAN = -(1 << 15)
 _SHIFT_16 = np.uint32(16)
-_HALF_SCALE = np.float32(
-    2.0**112
-)  # the difference between the exponent biases of float16 and float32
+# The exponent biases of float16 and float32 differ by 112.
+_HALF_SCALE = np.float32(2.0**112)
+
+# The bits of a float16. A float32 has 13 more bits of mantissa.
+_HALF_SIGN = 0x8000
+_HALF_MAGNITUDE = 0x7FFF
+_HALF_EXPONENT = 0x7C00
+_MANTISSA_SHIFT = 13
 
 
 class ReadRules(NamedTuple):
@@ -54,11 +59,13 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
     elif form.encoding == FLOAT16:
         for column in range(form.width):
             bits = np.int64(load(arrays.halves, 2 * source + column))
-            size = bits_to_float(np.uint32((bits & 0x7FFF) << 13)) * _HALF_SCALE
-            if bits & 0x7C00 == 0x7C00:
-                size = np.float32(np.nan)
-            store(out, at + column, -size if bits & 0x8000 else size)
-    else:
+            magnitude = (
+                bits_to_float(np.uint32((bits & _HALF_MAGNITUDE) << _MANTISSA_SHIFT)) * _HALF_SCALE
+            )
+            if bits & _HALF_EXPONENT == _HALF_EXPONENT:
+                magnitude = np.float32(np.nan)
+            store(out, at + column, -magnitude if bits & _HALF_SIGN else magnitude)
+    else:  # Q2_13
         for column in range(form.width):
             steps = np.int16(load(arrays.halves, 2 * source + column))
             number = np.float32(steps) * _Q2_13_STEP

@@ -29,34 +29,41 @@ def changed_fids(
 ) -> Int:
     """Write one feature's IDs whose rows changed since the last scan to `out`, and return their count.
 
-    slot: The feature's slot number. word: header[INDEX]. seen: A copy of the index from the last scan, which
-        is updated. An index entry that changes during the scan is left for the next scan.
+    slot: The feature's slot number.
+    word: header[INDEX].
+    seen: A copy of the index from the last scan, which is updated. An index entry that changes during the
+        scan is left for the next scan.
     """
-    area, found = index_offset(arrays, word), np.int64(0)
+    area = index_offset(arrays, word)
+    count = np.int64(0)
     for line in range(0, seen.shape[0], PLACES):
-        differ = np.uint64(0)
+        changed_bits = np.uint64(0)
         for at in range(PLACES):
-            differ |= load(arrays.entries, area + line + at) ^ load(seen, line + at)
-        if differ == 0:
+            changed_bits |= load(arrays.entries, area + line + at) ^ load(seen, line + at)
+        if changed_bits == 0:
             continue
+
         for at in range(line, line + PLACES):
             entry = load_acquire(arrays.entries, area + at)
             if entry == load(seen, at):
                 continue
+
+            # The ID is valid only if the entry is unchanged after the read (see serving.kernels.reading).
             fid = slot_fid(arrays, form, entry_slot(entry))
             fence_acquire()
             if load_acquire(arrays.entries, area + at) == entry:
                 store(seen, at, entry)
                 if entry_slot(entry) != 0 and np.int64(fid >> _SLOT_SHIFT) == slot:
-                    store(out, found, fid)
-                    found += 1
-    return found
+                    store(out, count, fid)
+                    count += 1
+    return count
 
 
 @inlined
 def _replace_heap_min(scores: F32, places: I64, score: np.float32, place: Int) -> None:
     """Replace the root of a min-heap of scores, and restore the heap order."""
-    at, size = np.int64(0), scores.shape[0]
+    at = np.int64(0)
+    size = scores.shape[0]
     while 2 * at + 1 < size:
         child = 2 * at + 1
         if child + 1 < size and load(scores, child + 1) < load(scores, child):
@@ -76,9 +83,12 @@ def top_k_dot_products(
 ) -> None:
     """Find the top-k allowed items by bias + dot(user embedding, item embedding), in no particular order.
 
-    tiles: flat float32[tiles, 1 + dim, TILE], the item biases and embeddings. user_vector: float32[dim], the user
-        embedding. allowed: bool[tiles * TILE]. sums: float32[TILE], scratch. scores: float32[k], initially
-        -inf. places: int64[k], the item indices; unused entries are left unchanged.
+    tiles: flat float32[tiles, 1 + dim, TILE], the item biases and embeddings.
+    user_vector: float32[dim], the user embedding.
+    allowed: bool[tiles * TILE].
+    sums: float32[TILE], scratch.
+    scores: float32[k], initially -inf.
+    places: int64[k], the item indices; unused entries are left unchanged.
     """
     dim = user_vector.shape[0]
     for first in range(0, allowed.shape[0], TILE):
@@ -89,9 +99,12 @@ def top_k_dot_products(
             weight = load(user_vector, d)
             for lane in range(0, TILE, 16):
                 add_16_floats(sums, lane, weight, tiles, at + (1 + d) * TILE + lane)
-        least, better = load(scores, 0), np.int32(0)
+
+        # `scores` is a min-heap. Skip the tile if none of its items beats the root.
+        kth_score = load(scores, 0)
+        better = np.int32(0)
         for i in range(TILE):
-            better += np.int32(load(sums, i) > least)
+            better += np.int32(load(sums, i) > kth_score)
         if better == 0:
             continue
         for i in range(TILE):

@@ -15,11 +15,19 @@ from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line,
 from trilith.model.kernels.xxh3 import LONGEST, xxh3_of_text
 from trilith.ps.kernels.intrinsics import load, load_bytes, release_gil_if, restore_gil, store
 
-# Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
-# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, `places`,
-# `will_report` and `dry_run`.
-SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
-EXPLORE, PLACES, WILL_REPORT, DRY_RUN, OUTLINE = 10, 12, 13, 14, 15
+# Indices into a request outline. A byte range takes two words, which are 0 if the field is absent.
+SIZE = 0  # the number of candidates
+MODEL = 1  # a byte range
+REQUEST_ID = 3  # a byte range
+HAS_TIME = 5
+TIME = 6
+IGNORES = 7  # ignore_unknown_features
+PACKED = 8  # a byte range
+EXPLORE = 10  # a byte range
+PLACES = 12
+WILL_REPORT = 13
+DRY_RUN = 14
+OUTLINE = 15  # the outline's length
 
 # Cell types, as bit flags. A cell's word is an int64, the bits of a float64, or begin << 32 | end, which is a
 # range of bytes for a string and of cells for a list. A list's type includes that of its values, if it has any.
@@ -33,16 +41,54 @@ _MORE = np.uint64(0x80)
 _LAST_SHIFT = np.uint64(63)
 _HIGH_BITS = np.uint64(0x8080808080808080)
 
+# The wire types, which are the low three bits of a tag.
+_VARINT, _FIXED_64, _DELIMITED = range(3)
+_WIRE_TYPE_MASK = 7
+
+# The tags of PredictRequest.
+_MODEL_TAG = 1 << 3 | _DELIMITED
+_REQUEST_ID_TAG = 2 << 3 | _DELIMITED
+_TIME_TAG = 3 << 3 | _VARINT
+_IGNORES_TAG = 4 << 3 | _VARINT
+_CONTEXT_TAG = 5 << 3 | _DELIMITED
+_CANDIDATE_TAG = 6 << 3 | _DELIMITED
+_PACKED_TAG = 7 << 3 | _DELIMITED
+_EXPLORE_TAG = 9 << 3 | _DELIMITED
+_PLACES_TAG = 10 << 3 | _VARINT
+_WILL_REPORT_TAG = 11 << 3 | _VARINT
+_DRY_RUN_TAG = 12 << 3 | _VARINT
+
+# The tags of Value. Its four lists have consecutive numbers, from `strings` to `bools`.
+_STRING_TAG = 1 << 3 | _DELIMITED
+_INT_TAG = 2 << 3 | _VARINT
+_NUMBER_TAG = 3 << 3 | _FIXED_64
+_BOOL_TAG = 4 << 3 | _VARINT
+_STRINGS_TAG = 5 << 3 | _DELIMITED
+_BOOLS_TAG = 8 << 3 | _DELIMITED
+
+# The tags of Column, which has the same four lists.
+_COLUMN_STRINGS_TAG = 2 << 3 | _DELIMITED
+_COLUMN_BOOLS_TAG = 5 << 3 | _DELIMITED
+_LENGTHS_TAG = 6 << 3 | _DELIMITED
+
+_FEATURE_TAG = 1 << 3 | _DELIMITED  # Candidate.features and PackedFeatures.context
+_CANDIDATE_COLUMN_TAG = 2 << 3 | _DELIMITED  # PackedFeatures.candidates
+_NAME_TAG = 1 << 3 | _DELIMITED  # Column.name and the key of a map entry
+_MAP_VALUE_TAG = 2 << 3 | _DELIMITED
+_VALUES_TAG = 1 << 3 | _DELIMITED  # the values of a list, and Value.string
+
 
 @inlined
 def _read_varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
     """Parse the varint at body[at] and return (value, end). The end is -1 if it is not a valid 64-bit varint."""
-    value, shift = _ZERO, _ZERO
+    value = _ZERO
+    shift = _ZERO
     while at < end:
         byte = np.uint64(load(body, at))
         at += 1
         value |= (byte & _SEVEN_BITS) << shift
         if byte < _MORE:
+            # A tenth byte holds only bit 63.
             return value, (np.int64(-1) if shift == _LAST_SHIFT and byte != _ONE else at)
         if shift == _LAST_SHIFT:
             break
@@ -55,6 +101,7 @@ def _read_integer(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
     """Parse a varint like _read_varint(), but take the first eight bytes of a 64-bit hash at once."""
     if at + 9 > end or ~load_bytes(body, at) & _HIGH_BITS != _ZERO:
         return _read_varint(body, at, end)
+
     high, after = _read_varint(body, at + 8, min(at + 10, end))
     # Close the gaps between the seven-bit digits: within pairs, then within groups of four and of eight.
     low = load_bytes(body, at) & ~_HIGH_BITS
@@ -81,29 +128,35 @@ def _read_delimited_span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
 def _is_utf8_slow(body: U8, at: Int, end: Int) -> bool:
     """Return whether body[at:end] is valid UTF-8 (RFC 3629)."""
     while at < end:
-        first = np.int64(body[at])
-        if first < 0x80:
+        lead = np.int64(body[at])
+        if lead < 0x80:
             at += 1
             continue
-        if first < 0xC2 or first > 0xF4:
+
+        # The lead byte gives the number of continuation bytes.
+        if lead < 0xC2 or lead > 0xF4:
             return False
-        more = 1 if first < 0xE0 else (2 if first < 0xF0 else 3)
-        if at + more >= end:
+        continuations = 1 if lead < 0xE0 else (2 if lead < 0xF0 else 3)
+        if at + continuations >= end:
             return False
+
+        # The second byte's range excludes overlong forms (E0, F0), surrogates (ED) and values above U+10FFFF
+        # (F4).
         second = np.int64(body[at + 1])
-        low = 0xA0 if first == 0xE0 else (0x90 if first == 0xF0 else 0x80)
-        high = 0x9F if first == 0xED else (0x8F if first == 0xF4 else 0xBF)
+        low = 0xA0 if lead == 0xE0 else (0x90 if lead == 0xF0 else 0x80)
+        high = 0x9F if lead == 0xED else (0x8F if lead == 0xF4 else 0xBF)
         if second < low or second > high:
             return False
-        for i in range(2, more + 1):
+        for i in range(2, continuations + 1):
             if np.int64(body[at + i]) & 0xC0 != 0x80:
                 return False
-        at += more + 1
+        at += continuations + 1
     return True
 
 
 @inlined
 def _is_utf8(body: U8, begin: Int, end: Int) -> bool:
+    """Return whether body[begin:end] is valid UTF-8, skipping ASCII eight bytes at a time."""
     at = begin
     while at + 8 <= end:
         if load_bytes(body, at) & _HIGH_BITS != _ZERO:
@@ -123,12 +176,23 @@ def _split_column(body: U8, at: Int, end: Int) -> tuple[Int, Int, Int, Int, Int]
     while at < end:
         tag = np.int64(body[at])
         begin, at = _read_delimited_span(body, at + 1, end)
-        if tag == 0x32 and lengths == 0 and begin < at:
-            lengths, lengths_end = np.int64(begin), np.int64(at)
-        elif 0x12 <= tag <= 0x2A and tag & 7 == 2 and kind == NOTHING and begin >= 0:
-            kind, values, values_end = 1 << (tag >> 3) - 2, np.int64(begin), np.int64(at)
+        if tag == _LENGTHS_TAG and lengths == 0 and begin < at:
+            lengths = np.int64(begin)
+            lengths_end = np.int64(at)
+        elif (
+            _COLUMN_STRINGS_TAG <= tag <= _COLUMN_BOOLS_TAG
+            and tag & _WIRE_TYPE_MASK == _DELIMITED
+            and kind == NOTHING
+            and begin >= 0
+        ):
+            # Fields 2 to 5 become TEXT, INTEGER, NUMBER and BOOLEAN.
+            kind = 1 << ((tag >> 3) - 2)
+            values = np.int64(begin)
+            values_end = np.int64(at)
         else:
-            kind, at = np.int64(NOTHING), end
+            # The field is unknown, repeated or truncated.
+            kind = np.int64(NOTHING)
+            at = end
     return kind, values, values_end, lengths, lengths_end
 
 
@@ -139,9 +203,12 @@ def _count_examples(body: U8, at: Int, end: Int) -> Int:
     _, at = _read_delimited_span(body, at + 1, end)  # name
     if at < 0:
         return count
+
+    # A column has one length for each example, or else one value.
     kind, at, end, lengths, lengths_end = _split_column(body, at, end)
     if lengths:
-        at, end = lengths, lengths_end
+        at = lengths
+        end = lengths_end
     elif kind == TEXT:
         while 0 <= at < end:
             _, at = _read_delimited_span(body, at + 1, end)
@@ -151,6 +218,8 @@ def _count_examples(body: U8, at: Int, end: Int) -> Int:
         at, end = _read_delimited_span(body, at + 1, end)
         if kind == NUMBER:
             return (end - at) // 8
+
+    # Count the varints by their last bytes, whose high bit is clear.
     for i in range(at, end):
         count += body[i] < 0x80
     return count
@@ -159,7 +228,13 @@ def _count_examples(body: U8, at: Int, end: Int) -> Int:
 @inlined
 def _is_varint_field(tag: Int) -> bool:
     """Return whether a tag is event_ts_us, ignore_unknown_features, places, will_report or dry_run."""
-    return bool(tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58 or tag == 0x60)
+    return bool(
+        tag == _TIME_TAG
+        or tag == _IGNORES_TAG
+        or tag == _PLACES_TAG
+        or tag == _WILL_REPORT_TAG
+        or tag == _DRY_RUN_TAG
+    )
 
 
 @with_signature(read_only="body")
@@ -168,6 +243,7 @@ def read_outline(body: U8, out: I64) -> bool:
     """Parse a request's top-level fields into `out` (int64[OUTLINE]). Return False on unexpected input."""
     for i in range(OUTLINE):
         out[i] = 0
+
     at: Int = np.int64(0)
     end: Int = np.int64(len(body))
     has_context = False
@@ -178,46 +254,52 @@ def read_outline(body: U8, out: I64) -> bool:
             value, at = _read_varint(body, at, end)
             if at < 0:
                 return False
-            if tag == 0x18:
+            if tag == _TIME_TAG:
                 out[HAS_TIME], out[TIME] = 1, np.int64(value)
-            elif tag == 0x50:
+            elif tag == _PLACES_TAG:
                 out[PLACES] = np.int64(value) & 0xFFFFFFFF
-            elif tag == 0x60:
+            elif tag == _DRY_RUN_TAG:
                 out[DRY_RUN] = value != _ZERO
             else:
-                out[IGNORES if tag == 0x20 else WILL_REPORT] = value != _ZERO
+                out[IGNORES if tag == _IGNORES_TAG else WILL_REPORT] = value != _ZERO
             continue
+
         begin, after = _read_delimited_span(body, at, end)
         if begin < 0:
             return False
         at = after
-        if tag == 0x0A or tag == 0x12:  # model, request_id
+        if tag == _MODEL_TAG or tag == _REQUEST_ID_TAG:
             if not _is_utf8(body, begin, after):
                 return False
-            place = MODEL if tag == 0x0A else REQUEST_ID
+            place = MODEL if tag == _MODEL_TAG else REQUEST_ID
             out[place], out[place + 1] = begin, after
-        elif tag == 0x2A:  # an entry of context
+        elif tag == _CONTEXT_TAG:
             has_context = True
-        elif tag == 0x32:  # a candidate
+        elif tag == _CANDIDATE_TAG:
             out[SIZE] += 1
-        elif tag == 0x3A or tag == 0x4A:  # packed, explore
-            place = PACKED if tag == 0x3A else EXPLORE
+        elif tag == _PACKED_TAG or tag == _EXPLORE_TAG:
+            place = PACKED if tag == _PACKED_TAG else EXPLORE
             if out[place] != 0:
                 return False
             out[place], out[place + 1] = begin, after
         else:
             return False
+
+    # A request has either packed features, or a context and candidates.
     if out[PACKED] == 0:
         return bool(out[SIZE] > 0)
     if has_context or out[SIZE] > 0:
         return False
-    at, end = out[PACKED], out[PACKED + 1]
+
+    # The first column of the packed candidates gives their number.
+    at = out[PACKED]
+    end = out[PACKED + 1]
     while at < end:
         tag = body[at]
         begin, after = _read_delimited_span(body, at + 1, end)
         if begin < 0:
             return False
-        if tag == 0x12:
+        if tag == _CANDIDATE_COLUMN_TAG:
             out[SIZE] = _count_examples(body, begin, after)
             return bool(out[SIZE] > 0)
         at = after
@@ -228,16 +310,19 @@ def read_outline(body: U8, out: I64) -> bool:
 def _find_column(body: U8, begin: Int, end: Int, names: U8, starts: I32, index: I32) -> Int:
     """Return the number of the column named body[begin:end], which must not be empty, or -1."""
     mask = len(index) - 1
-    at = np.int64(xxh3_of_text(body, int(begin), int(min(end, begin + LONGEST)))) & mask
-    while load(index, at) >= 0:
-        column = np.int64(load(index, at))
-        first, same = np.int64(load(starts, column)), 0
-        if load(starts, column + 1) - first == end - begin:
-            while begin + same < end and load(names, first + same) == load(body, begin + same):
-                same += 1
-            if begin + same == end:
+    bucket = np.int64(xxh3_of_text(body, int(begin), int(min(end, begin + LONGEST)))) & mask
+    while load(index, bucket) >= 0:
+        column = np.int64(load(index, bucket))
+        name_at = np.int64(load(starts, column))
+        equal_bytes = 0
+        if load(starts, column + 1) - name_at == end - begin:
+            while begin + equal_bytes < end and load(names, name_at + equal_bytes) == load(
+                body, begin + equal_bytes
+            ):
+                equal_bytes += 1
+            if begin + equal_bytes == end:
                 return column
-        at = (at + 1) & mask
+        bucket = (bucket + 1) & mask
     return np.int64(-1)
 
 
@@ -246,18 +331,21 @@ def _read_values(
     body: U8, at: Int, end: Int, kind: Int, is_repeated: bool, kinds: U8, words: I64, cell: Int
 ) -> Int:
     """Parse a field, from its tag at body[at], into the cells from `cell`. Return their end, or -1 on error."""
+    # Each string has its own tag. Other values share one tag, which in a list is followed by their size in
+    # bytes.
     if kind != TEXT and at < end:
         at += 1
         if is_repeated:
             tag = body[at - 1]
             at, after = _read_delimited_span(body, at, end)
-            if tag != 0x0A or after != end:
+            if tag != _VALUES_TAG or after != end:
                 return np.int64(-1)
+
     while 0 <= at < end:
         if kind == TEXT:
             tag = load(body, at)
             first, at = _read_delimited_span(body, at + 1, end)
-            if tag != 0x0A or not _is_utf8(body, first, at):
+            if tag != _VALUES_TAG or not _is_utf8(body, first, at):
                 return np.int64(-1)
             word = first << 32 | at
         elif kind == NUMBER:
@@ -288,20 +376,24 @@ def _read_column(
     body: U8, at: Int, end: Int, size: Int, takes_lists: bool, kinds: U8, words: I64, free: Int
 ) -> Int:
     """Parse a packed column into new cells, whose last `size` are its examples. Return their end, or -1."""
+    # From here on, body[at:end] holds the lengths. If `at` is 0, there are none, and each example has one
+    # value.
     kind, begin, after, at, end = _split_column(body, at, end)
     if kind == NOTHING:
         return np.int64(-1)
-    last = _read_values(body, begin, after, kind, True, kinds, words, free)
-    if last < 0 or at == 0:
-        return last if last == free + size else np.int64(-1)
-    for cell in range(last, last + size):
+    values_end = _read_values(body, begin, after, kind, True, kinds, words, free)
+    if values_end < 0 or at == 0:
+        return values_end if values_end == free + size else np.int64(-1)
+
+    # Append a cell for each example, which takes the next `length` values.
+    for cell in range(values_end, values_end + size):
         length, at = _read_varint(body, at, end)
-        if at < 0 or length > np.uint64(last - free):
+        if at < 0 or length > np.uint64(values_end - free):
             return np.int64(-1)
         if not _group_values(kinds, words, cell, free, free + np.int64(length), takes_lists):
             return np.int64(-1)
         free += np.int64(length)
-    return last + size if at == end and free == last else np.int64(-1)
+    return values_end + size if at == end and free == values_end else np.int64(-1)
 
 
 @inlined
@@ -310,23 +402,30 @@ def _read_entry(
 ) -> Int:
     """Parse a map entry's value into `cell`, and a list's values into new cells. Return their end, or -1."""
     begin, after = _read_delimited_span(body, at + 1, end)
-    if after != end or begin == end or body[at] != 0x12 or kinds[cell] != NOTHING:
+    if after != end or begin == end or body[at] != _MAP_VALUE_TAG or kinds[cell] != NOTHING:
         return np.int64(-1)
+
+    # The Value must have exactly one field, which is a list or a scalar.
     tag = np.int64(body[begin])
-    is_repeated = bool(0x2A <= tag <= 0x42 and tag & 7 == 2)
+    is_repeated = bool(_STRINGS_TAG <= tag <= _BOOLS_TAG and tag & _WIRE_TYPE_MASK == _DELIMITED)
     if is_repeated:
         begin, after = _read_delimited_span(body, begin + 1, end)
     if after != end or not (
-        is_repeated or tag == 0x0A or tag == 0x10 or tag == 0x19 or tag == 0x20
+        is_repeated
+        or tag == _STRING_TAG
+        or tag == _INT_TAG
+        or tag == _NUMBER_TAG
+        or tag == _BOOL_TAG
     ):
         return np.int64(-1)
-    kind = 1 << ((tag >> 3) - 1 & 3)  # the types are in the order of Value's fields
-    last = _read_values(body, begin, end, kind, is_repeated, kinds, words, free)
-    if last < 0 or not (is_repeated or last == free + 1):
+
+    kind = 1 << (((tag >> 3) - 1) & 3)  # the types are in the order of Value's fields
+    values_end = _read_values(body, begin, end, kind, is_repeated, kinds, words, free)
+    if values_end < 0 or not (is_repeated or values_end == free + 1):
         return np.int64(-1)
-    if not _group_values(kinds, words, cell, free, last, is_repeated and takes_lists):
+    if not _group_values(kinds, words, cell, free, values_end, is_repeated and takes_lists):
         return np.int64(-1)
-    return last if is_repeated and takes_lists else free
+    return values_end if is_repeated and takes_lists else free
 
 
 @with_signature(read_only="body")
@@ -357,48 +456,63 @@ def read_cells(
     end: Int = outline[PACKED + 1] if is_packed else np.int64(len(body))
     candidate_end: Int = np.int64(0)
     free: Int = np.int64(1)
-    candidate, context_bytes = -1, 0
+    candidate = -1
+    context_bytes = 0
     kinds[0] = words[0] = NOTHING
+
+    # Each round reads one field of the request, of a candidate or of `packed`. `free` is the next unused
+    # cell.
     while at < end and free > 0:
-        tag, is_own = body[at], at < candidate_end
-        is_top_level = not (is_packed or is_own)
+        tag = body[at]
+        in_candidate = at < candidate_end
+        is_top_level = not (is_packed or in_candidate)
         if is_top_level and _is_varint_field(tag):
             _, at = _read_varint(body, at + 1, end)
             continue
-        begin, at = _read_delimited_span(body, at + 1, candidate_end if is_own else end)
-        if is_top_level and tag != 0x2A:  # no entry of the context
-            if tag == 0x32:
+        begin, at = _read_delimited_span(body, at + 1, candidate_end if in_candidate else end)
+        if is_top_level and tag != _CONTEXT_TAG:
+            if tag == _CANDIDATE_TAG:
+                # Descend into the candidate's fields.
                 at, candidate_end = begin, at
                 candidate += 1
             continue
-        before, free = free, np.int64(-1)  # so that each `break` reports an error
-        if is_packed and tag == 0x12:
-            is_own = True
-        elif not is_top_level and tag != 0x0A:
+
+        # body[begin:at] is one feature: a map entry or a packed column. Both start with the name.
+        first_new = free
+        free = np.int64(-1)  # so that each `break` reports an error
+        if is_packed and tag == _CANDIDATE_COLUMN_TAG:
+            in_candidate = True
+        elif not is_top_level and tag != _FEATURE_TAG:
             break
-        name, value = _read_delimited_span(body, begin + 1, at)
-        if name == value or body[begin] != 0x0A:
+        name_at, value_at = _read_delimited_span(body, begin + 1, at)
+        if name_at == value_at or body[begin] != _NAME_TAG:
             break
-        column = _find_column(body, name, value, names, starts, index)
+        column = _find_column(body, name_at, value_at, names, starts, index)
         # Leave names that are unknown or repeated to the regular decoder.
-        if column < 0 or (firsts[column] and (is_packed or not (is_own and varies[column]))):
+        if column < 0 or (firsts[column] and (is_packed or not (in_candidate and varies[column]))):
             break
-        varies[column] = is_own
-        size = outline[SIZE] if is_own else 1
+
+        varies[column] = in_candidate
+        size = outline[SIZE] if in_candidate else 1
         if is_packed:
-            free = _read_column(body, value, at, size, takes_lists[column], kinds, words, before)
+            free = _read_column(
+                body, value_at, at, size, takes_lists[column], kinds, words, first_new
+            )
             firsts[column] = free - size
         else:
-            free = before
+            free = first_new
             if firsts[column] == 0:
-                firsts[column] = before
+                # At a column's first value, reserve empty cells for all its examples.
+                firsts[column] = first_new
                 free += size
-                for i in range(before, free):
+                for i in range(first_new, free):
                     kinds[i] = words[i] = NOTHING
-            cell = firsts[column] + candidate * is_own
-            free = _read_entry(body, value, at, cell, takes_lists[column], kinds, words, free)
-        if not is_own:
-            for i in range(before, free):
+            cell = firsts[column] + candidate * in_candidate
+            free = _read_entry(body, value_at, at, cell, takes_lists[column], kinds, words, free)
+
+        # A string counts with its length, and any other cell as 8 bytes.
+        if not in_candidate:
+            for i in range(first_new, free):
                 context_bytes += (words[i] & LOW_HALF) - (words[i] >> 32) if kinds[i] == TEXT else 8
     restore_gil(thread)
     return free, context_bytes

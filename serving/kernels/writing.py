@@ -59,6 +59,8 @@ def _prefetch(
     if ahead < fids.shape[0]:
         home = home_line(hash_fid(arrays, load(fids, ahead)), lines)
         prefetch_line(arrays.entries, area + home * PLACES)
+
+    # The index line of a nearer ID was prefetched earlier, so its row can be located now.
     ahead -= _AHEAD - _ROW_AHEAD
     if ahead < fids.shape[0]:
         mixed = hash_fid(arrays, load(fids, ahead))
@@ -85,26 +87,35 @@ def _find_entry(
     free = np.int64(-1)
     for _ in range(lines):
         begin = area + line * PLACES
-        found = match_entries(arrays.entries, begin, TAG_BITS, tag)
-        hits = found & ANY_PLACE
+
+        # The low PLACES bits mark entries with this tag, and the higher bits mark never-used entries.
+        matches = match_entries(arrays.entries, begin, TAG_BITS, tag)
+        hits = matches & ANY_PLACE
         while hits != 0:
             place: Int = begin + lowest_bit(hits)
             if slot_fid(arrays, form, entry_slot(load(arrays.entries, place))) == fid:
                 return place
             hits &= hits - 1
+
+        # An insert reuses the first removed entry on the way.
         if free < 0:
             removed = match_entries(arrays.entries, begin, ~_NOTHING, REMOVED) & ANY_PLACE
             if removed != 0:
                 free = begin + lowest_bit(removed)
-        if found > ANY_PLACE:
-            return -1 - (free if free >= 0 else begin + lowest_bit(found >> PLACES))
+
+        # A never-used entry ends the search.
+        if matches > ANY_PLACE:
+            return -1 - (free if free >= 0 else begin + lowest_bit(matches >> PLACES))
         line = line + 1 if line + 1 < lines else 0
     return -1 - free
 
 
 @inlined
 def _allocate_slot(arrays: RowArrays, form: RowFormat) -> Int:
-    """Allocate a storage slot that no index entry references."""
+    """Allocate a storage slot that no index entry references.
+
+    A freed slot holds the number of the next free slot in place of its feature ID.
+    """
     slot: Int = load(arrays.header, FREE_SLOT)
     if slot == 0:
         slot = load(arrays.header, NEXT_SLOT)
@@ -149,12 +160,15 @@ def upsert_rows(
 ) -> Int:
     """Insert or update the rows of fids[begin:]. Return len(fids), or the first index that did not fit.
 
-    encoded: Each row's encoded weights, in whole words. most_used: The maximum number of used index entries.
+    encoded: Each row's encoded weights, in whole words.
+    most_used: The maximum number of used index entries.
     """
     n: Int = fids.shape[0]
     word = load(arrays.header, INDEX)
-    lines, area = word & LINES_MASK, index_offset(arrays, word)
+    lines = word & LINES_MASK
+    area = index_offset(arrays, word)
     weight_words = encoded.shape[0] // max(n, 1)
+
     for i in range(begin, n):
         _prefetch(arrays, form, area, lines, fids, i + _AHEAD)
         fid = load(fids, i)
@@ -165,21 +179,25 @@ def upsert_rows(
             if load(arrays.header, USED) >= most_used or load(arrays.header, LIVE) >= capacity_rows:
                 return i
             place = -1 - place
-        old = load(arrays.entries, place)
+
+        # Write the row to a slot that no reader can reach.
+        old_entry = load(arrays.entries, place)
         slot = _allocate_slot(arrays, form)
         version = _next_write_version(arrays)
         _write_key(arrays, form, slot, fid)
-        at = slot * form.stride
+        row_at = slot * form.stride
         if form.seen_at > 0:
-            store(arrays.words, at + form.seen_at, load(last_seen_s, i))
-        copy_words(arrays.words, at + form.weights_at, encoded, i * weight_words, weight_words)
+            store(arrays.words, row_at + form.seen_at, load(last_seen_s, i))
+        copy_words(arrays.words, row_at + form.weights_at, encoded, i * weight_words, weight_words)
+
+        # Publish the row, and only then free the old one.
         store_release(arrays.entries, place, pack_index_entry(version, hash_tag(mixed), slot))
         if is_new:
             store(arrays.header, LIVE, load(arrays.header, LIVE) + 1)
-            if old == _NOTHING:
+            if old_entry == _NOTHING:
                 store(arrays.header, USED, load(arrays.header, USED) + 1)
         else:
-            _free_slot(arrays, form, entry_slot(old))
+            _free_slot(arrays, form, entry_slot(old_entry))
     return n
 
 
@@ -187,7 +205,8 @@ def upsert_rows(
 def remove_rows(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
     """Remove the rows of the given feature IDs, ignoring IDs that have no row."""
     word = load(arrays.header, INDEX)
-    lines, area = word & LINES_MASK, index_offset(arrays, word)
+    lines = word & LINES_MASK
+    area = index_offset(arrays, word)
     for i in range(fids.shape[0]):
         _prefetch(arrays, form, area, lines, fids, i + _AHEAD)
         fid = load(fids, i)
@@ -207,10 +226,12 @@ def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
     Bucket numbers increase with the hash, so both buffers are accessed sequentially.
     """
     word = load(arrays.header, INDEX)
-    old_lines, old_area = word & LINES_MASK, index_offset(arrays, word)
+    old_lines = word & LINES_MASK
+    old_area = index_offset(arrays, word)
     generation = ((word >> LINES_BITS) + 1) % GENERATIONS
     new_word = generation << LINES_BITS | lines
     area = index_offset(arrays, new_word)
+
     end = old_area + old_lines * PLACES
     used = np.int64(0)
     for at in range(old_area, end):
@@ -221,6 +242,8 @@ def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
         entry = load(arrays.entries, at)
         if entry_slot(entry) == 0:
             continue
+
+        # Copy the entry to the first empty place from its new home line on.
         line = home_line(hash_fid(arrays, slot_fid(arrays, form, entry_slot(entry))), lines)
         while True:
             begin = area + line * PLACES
@@ -230,5 +253,6 @@ def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
                 break
             line = line + 1 if line + 1 < lines else 0
         used += 1
+
     store(arrays.header, USED, used)
     store_release(arrays.header, INDEX, new_word)

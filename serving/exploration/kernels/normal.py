@@ -24,6 +24,7 @@ CDF = np.array(
 
 @inlined
 def _interpolate_cdf(cdf: F64, at: float) -> float:
+    """Return the normal CDF of z, given its fractional index at = _MIDDLE + z * _PER_DEVIATION."""
     at = min(at, 2.0 * _MIDDLE) if at > 0 else 0.0
     below = load(cdf, int(at))
     return float(below + (at - int(at)) * (load(cdf, int(at) + 1) - below))
@@ -45,16 +46,24 @@ def take_best_samples(left: F64, deviations: F64, noise: F64, chosen: I64, sampl
 def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64, out: F64) -> None:
     """Set out[:k] to each chosen candidate's chance to draw the best sample of those that remain.
 
-    cdf: CDF. others: Scratch memory, float64[STEPS + 1]. out[k + i] must be negative if i was chosen.
+    cdf: CDF.
+    others: Scratch memory, float64[STEPS + 1]. out[k + i] must be negative if i was chosen.
+
+    Candidate i wins with probability integral(pdf_i(s) * product of cdf_j(s) over its rivals j). Its rivals are the
+    candidates at later positions and those not chosen. `others` holds their product on a grid of scores s.
     """
-    k, high = len(chosen), -math.inf
+    # Find the grid's range [low, high]. For now, out[:k] holds the k highest lower bounds.
+    k = len(chosen)
+    high = -math.inf
     for i in range(len(means)):
-        high, worst = max(high, means[i] + _FAR * deviations[i]), means[i] - _FAR * deviations[i]
+        high = max(high, means[i] + _FAR * deviations[i])
+        lower_bound = means[i] - _FAR * deviations[i]
         for place in range(min(i + 1, k)):  # an insertion sort of the k highest
-            if place == i or worst > out[place]:
-                out[place], worst = worst, out[place]
+            if place == i or lower_bound > out[place]:
+                out[place], lower_bound = lower_bound, out[place]
     # Even at the last position, some remaining candidate is above this score.
     low = out[k - 1]
+
     for j in range(STEPS + 1):
         others[j] = 1.0
     # Multiply the CDFs of the candidates that were not chosen, and then of the slate from its end.
@@ -62,16 +71,22 @@ def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64,
         if at >= k and out[at] < 0:
             continue
         i = chosen[at] if at < k else at - k
+
+        # Grid point j has the index first + j * step in the table of the CDF.
         scale = _PER_DEVIATION / deviations[i]
-        first, step = _MIDDLE + (low - means[i]) * scale, (high - low) / STEPS * scale
+        first = _MIDDLE + (low - means[i]) * scale
+        step = (high - low) / STEPS * scale
         if at < k:
             # Integrate P(this sample is in the step) * P(all other samples are below it).
-            chance, before = 0.0, _interpolate_cdf(cdf, first)
+            chance = 0.0
+            previous_cdf = _interpolate_cdf(cdf, first)
             for j in range(1, STEPS + 1):
-                below = _interpolate_cdf(cdf, first + j * step)
-                chance += (below - before) * (others[j - 1] + others[j]) / 2
-                before = below
+                current_cdf = _interpolate_cdf(cdf, first + j * step)
+                chance += (current_cdf - previous_cdf) * (others[j - 1] + others[j]) / 2
+                previous_cdf = current_cdf
             out[at] = min(chance, 1.0)
+
+        # This candidate is a rival at all earlier positions.
         for j in range(STEPS + 1):
             # The floor avoids subnormal numbers, which are slow.
             store(others, j, max(load(others, j) * _interpolate_cdf(cdf, first + j * step), 1e-200))
@@ -93,21 +108,33 @@ def candidate_deviations(
 ) -> None:
     """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
 
-    gains: The gain of each field, minus 1. poolings: The pooling code of each field.
+    gains: The gain of each field, minus 1.
+    poolings: The pooling code of each field.
     factors: Empty unless a list is weighted.
+
+    Each ID adds the variance gain * (factor * pooling weight)^2 / (1 / prior + evidence). `whole` is the root of the
+    sum over all fields, and `own` that over the fields that differ between the candidates.
     """
-    n, common, at = len(own), 0.0, 0
+    n = len(own)
+    common_variance = 0.0
+    entry = 0
     for field in range(len(order)):
         gain = 1.0 + gains[order[field]]
-        count, varies = 1 if field < shared else n, False
-        length = offsets[at + 1] - offsets[at]
-        for i in range(at, at + count):
+
+        # A field varies if any candidate's list differs from the previous one in length, IDs or factors.
+        entries = 1 if field < shared else n
+        varies = False
+        length = offsets[entry + 1] - offsets[entry]
+        for i in range(entry, entry + entries):
             varies |= offsets[i + 1] - offsets[i] != length
-        for k in range(offsets[at + 1], offsets[at + count]):
+        for k in range(offsets[entry + 1], offsets[entry + entries]):
             varies |= places[k] != places[k - length]
             varies |= len(factors) > 0 and factors[k] != factors[k - length]
+
         for i in range(n if varies else 1):
-            begin, end, variance = offsets[at + i], offsets[at + i + 1], 0.0
+            begin = offsets[entry + i]
+            end = offsets[entry + i + 1]
+            variance = 0.0
             for k in range(begin, end):
                 factor = np.float64(factors[k] if len(factors) else 1)
                 variance += gain * factor * factor / (1 / prior + evidence[places[k]])
@@ -115,7 +142,8 @@ def candidate_deviations(
             if varies:
                 own[i] += variance
             else:
-                common += variance
-        at += count
+                common_variance += variance
+        entry += entries
+
     for i in range(n):
-        whole[i], own[i] = math.sqrt(own[i] + common), math.sqrt(own[i])
+        whole[i], own[i] = math.sqrt(own[i] + common_variance), math.sqrt(own[i])

@@ -27,45 +27,67 @@ def fill_slate(
     """Draw k of n candidates by the formula of policies.Optimistic, and compute their propensities.
 
     rule: The deviations to add, the temperature (0 picks the first highest bound), the greedy share and the
-        uniform share. seed: If negative, `chosen` (int64[k]) is given instead of drawn.
-    greedy: bool[k], as in Slate. out: 3k + n zeros. It receives the chosen bounds, the best remaining logits
-        and the propensities. The last n values end up negative for the chosen candidates only.
+        uniform share.
+    seed: If negative, `chosen` (int64[k]) is given instead of drawn.
+    greedy: bool[k], as in Slate.
+    out: 3k + n zeros. It receives the chosen bounds, the best remaining logits and the propensities. The last
+        n values end up negative for the chosen candidates only.
+
+    A candidate's bound is logit + optimism * deviation. Each position is drawn from a mixture of a softmax of the
+    remaining bounds, a greedy choice of the highest logit, and a uniform choice.
     """
-    n, k = len(logits), len(chosen)
-    raised, temperature, greedy_share, uniform_share = rule[0], rule[1], rule[2], rule[3]
+    n = len(logits)
+    k = len(chosen)
+    optimism = rule[0]
+    temperature = rule[1]
+    greedy_share = rule[2]
+    uniform_share = rule[3]
     chances = out[3 * k :]
     thread = release_gil_if(k * n > BRIEF)
+
     for place in range(k):
-        best, top, highest = -1, -1, 0.0
+        # Among the remaining candidates, `best` has the highest logit, and `top` the highest bound.
+        best = -1
+        top = -1
+        top_bound = 0.0
         for i in range(n):
             if chances[i] != _TAKEN:
                 if best < 0 or logits[i] > logits[best]:
                     best = i
-                if top < 0 or logits[i] + raised * deviations[i] > highest:
-                    top, highest = i, logits[i] + raised * deviations[i]
-        width, total, ties = max(temperature * deviations[top], _LEAST_TEMPERATURE), 0.0, 0
+                if top < 0 or logits[i] + optimism * deviations[i] > top_bound:
+                    top = i
+                    top_bound = logits[i] + optimism * deviations[i]
+
+        # Compute the softmax's weights, and count the candidates that tie for the greedy choice.
+        softness = max(temperature * deviations[top], _LEAST_TEMPERATURE)
+        total = 0.0
+        ties = 0
         for i in range(n):
             if chances[i] != _TAKEN:
-                gap = logits[i] + raised * deviations[i] - highest
-                is_near = temperature > 0 and gap > _NEGLIGIBLE * width
-                chances[i] = math.exp(gap / width) if is_near else 1.0 * (i == top)
+                gap = logits[i] + optimism * deviations[i] - top_bound
+                is_near = temperature > 0 and gap > _NEGLIGIBLE * softness
+                chances[i] = math.exp(gap / softness) if is_near else 1.0 * (i == top)
                 total += chances[i]
                 ties += int(logits[i] == logits[best])
-        point = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64
-        factor, floor = (1 - greedy_share - uniform_share) / total, uniform_share / (n - place)
+
+        # Mix the three distributions, and pick the candidate whose cumulative chance passes a uniform draw.
+        draw = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64
+        factor = (1 - greedy_share - uniform_share) / total
+        floor = uniform_share / (n - place)
         pick = top
         for i in range(n):
             if chances[i] != _TAKEN:
                 chances[i] = chances[i] * factor + floor
                 if logits[i] == logits[best]:
                     chances[i] += greedy_share / ties
-                if point >= 0 and chances[i] > 0:
+                if draw >= 0 and chances[i] > 0:
                     pick = i
-                point -= chances[i]
+                draw -= chances[i]
         if seed < 0:
             pick = chosen[place]
+
         chosen[place], greedy[place] = pick, pick == best
-        out[place], out[k + place] = logits[pick] + raised * deviations[pick], logits[best]
+        out[place], out[k + place] = logits[pick] + optimism * deviations[pick], logits[best]
         out[2 * k + place], chances[pick] = min(chances[pick], 1.0), _TAKEN
     restore_gil(thread)
 

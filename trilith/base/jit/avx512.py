@@ -22,13 +22,15 @@ def add_avx512_kernels(folder: WritableKernelFolder) -> None:
     """Complete a folder for AVX2, from the process that filled it. Raises KernelFolderError."""
     settings = {"NUMBA_CPU_NAME": AVX512.cpu, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-P", "-m", __name__, str(folder.path)]
-    done = subprocess.run(  # noqa: S603  # this module
+    child = subprocess.run(  # noqa: S603  # this module
         command, env=os.environ | settings, capture_output=True, text=True, check=False
     )
-    if done.returncode:
-        why = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
-        raise KernelFolderError(f"cannot compile for AVX-512 ({why}); try again, or use --native")
-    folder.added += int(done.stdout)
+    if child.returncode:
+        reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
+        raise KernelFolderError(
+            f"cannot compile for AVX-512 ({reason}); try again, or use --native"
+        )
+    folder.added += int(child.stdout)
 
 
 def _compile(path: Path) -> int:

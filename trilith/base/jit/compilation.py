@@ -16,8 +16,11 @@ if TYPE_CHECKING:
 # numba compiles under a global lock, so only one thread changes this. Nested kernels follow their caller.
 _in_progress: list[str] = []
 _subscribers: list[Callable[[str], object]] = []
+# This holds at most one display, that of set_default_display().
 _default_displays: list[Callable[[], AbstractContextManager[object]]] = []
+# The callbacks of after_compile().
 _resumers: set[WeakMethod[Callable[[], None]]] = set()
+# Each running warm-up has a list with one element per finished task, and its total. Appending is thread-safe.
 _counts: dict[int, tuple[list[None], int]] = {}
 
 
@@ -55,6 +58,7 @@ def on_compile(subscriber: Callable[[str], object]) -> Iterator[None]:
 @contextmanager
 def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
     """Call `show` with a message for the user when the first compilation starts, and never again."""
+    # The first compilation empties this list, so later ones show nothing.
     unshown = ["compiling kernels, which takes about a minute the first time"]
     with on_compile(lambda _: unshown and show(unshown.pop())):
         yield

@@ -21,6 +21,7 @@ from trilith.base.jit.numba_private import OPTIONS, add_cache
 BRIEF = 4_096
 # Trilith's imported kernels by name, such as ps.kernels.pull.pull.
 KERNELS: dict[str, Any] = {}
+# The keywords of each @with_signature, by the kernel's dispatcher.
 CALLS: dict[object, list[dict[str, str]]] = {}
 
 _Fn = TypeVar("_Fn", bound=Callable[..., Any])
@@ -52,13 +53,15 @@ def kernel(fn: _Fn) -> _Fn:
 def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
+
     # The kernels of other packages may use all features of numba.
-    compiled = _njit(nogil=nogil, **({"pipeline_class": KernelCompiler} if is_ours else {}))
-    dispatcher = compiled(fn)
+    make_dispatcher = _njit(nogil=nogil, **({"pipeline_class": KernelCompiler} if is_ours else {}))
+    dispatcher = make_dispatcher(fn)
     digest = _folder_digest(Path(inspect.getfile(fn)).parent)
     if not add_cache(dispatcher, digest, name if is_ours else None):
         # Run uncached, because numba's unmodified cache misses changes to inlined functions.
-        dispatcher = compiled(fn)
+        dispatcher = make_dispatcher(fn)
+
     if is_ours:
         KERNELS[name] = dispatcher
     return cast("_Fn", dispatcher)

@@ -15,8 +15,8 @@ _Fn = TypeVar("_Fn", bound="Callable[..., Any]")
 def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]:
     """Return a kernel's machine code for the types of these arguments. It does not check the types it gets."""
     typeof: Any = numba.typeof
-    found: Callable[..., Any] = kernel.compile(tuple(map(typeof, arguments)))
-    return found
+    entry_point: Callable[..., Any] = kernel.compile(tuple(map(typeof, arguments)))
+    return entry_point
 
 
 def bypass_dispatch(kernel: _Fn) -> _Fn:

@@ -59,7 +59,8 @@ class KernelFolder:
         except OSError as error:
             self.record_miss(kernel, types, f"cannot be read ({error.strerror})")
             return None
-        checksum, code = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+        checksum = data[:_CHECKSUM_BYTES]
+        code = data[_CHECKSUM_BYTES:]
         if checksum != _checksum(file, code):
             self.record_miss(kernel, types, "is corrupt")
             return None
@@ -96,17 +97,19 @@ class WritableKernelFolder(KernelFolder):
         self._writes_avx512 = writes_avx512
         self._cache_misses: set[tuple[str, str]] = set()
         self._offered_code: dict[tuple[str, str], bytes] = {}
+
         contents = json.dumps(self._contents, indent=2).encode()
         try:
             path.mkdir(parents=True, exist_ok=True)
             if not any(path.iterdir()) and path.stat().st_uid == os.getuid():
-                path.chmod(path.stat().st_mode | 0o055)
-            found = (path / _CONTENTS).read_bytes() if (path / _CONTENTS).exists() else b""
-            if found and b'"made_with"' not in found and not self.files():
+                path.chmod(path.stat().st_mode | 0o055)  # other users may read a new folder
+
+            stored = (path / _CONTENTS).read_bytes() if (path / _CONTENTS).exists() else b""
+            if stored and b'"made_with"' not in stored and not self.files():
                 raise KernelFolderError(
                     f"Trilith did not write {path / _CONTENTS}; use another folder"
                 )
-            if found != contents:
+            if stored != contents:
                 for file in self.files():
                     file.unlink()
             write_atomically(path / _CONTENTS, contents)
@@ -135,12 +138,14 @@ class WritableKernelFolder(KernelFolder):
             )
         try:
             for key in self._cache_misses:
-                file, code = self._kernel_path(*key), self._offered_code[key]
+                file = self._kernel_path(*key)
+                code = self._offered_code[key]
                 write_atomically(file, _checksum(file, code) + code)
         except OSError as error:
             raise self._write_error(error) from error
         self.added += len(self._cache_misses)
-        self._cache_misses, self._offered_code = set(), {}
+        self._cache_misses = set()
+        self._offered_code = {}
 
     def _uses_avx512(self, kernel: str) -> bool:
         del kernel
@@ -156,7 +161,7 @@ def open_kernel_folder(path: Path) -> KernelFolder:
     """Open a kernel folder. Raises KernelFolderError if this process cannot run its kernels."""
     try:
         contents = json.loads((path / _CONTENTS).read_bytes())
-        theirs = dict(contents["made_with"])
+        built_with = dict(contents["made_with"])
         target = Target(contents["target"]["cpu"], tuple(map(str, contents["target"]["needs"])))
     except OSError as error:
         raise KernelFolderError(
@@ -164,10 +169,11 @@ def open_kernel_folder(path: Path) -> KernelFolder:
         ) from error
     except (ValueError, KeyError, TypeError) as error:
         raise KernelFolderError(f"the kernel folder's {_CONTENTS} is corrupt") from error
-    for name, ours in _build_environment().items():
-        if theirs.get(name) != ours:
+
+    for name, current in _build_environment().items():
+        if built_with.get(name) != current:
             raise KernelFolderError(
-                f"the kernel folder was built with {name} {theirs.get(name)}, but this process has {ours}"
+                f"the kernel folder was built with {name} {built_with.get(name)}, but this process has {current}"
             )
     if lacking := target.missing_features():
         raise KernelFolderError(
@@ -176,6 +182,7 @@ def open_kernel_folder(path: Path) -> KernelFolder:
     return KernelFolder(path, target)
 
 
+# This holds at most one folder, that of use_writable_folder().
 _filling: list[WritableKernelFolder] = []
 
 
@@ -192,11 +199,13 @@ def active_kernel_folder() -> KernelFolder | None:
     """
     if _filling:
         return _filling[0]
+
     # After a warning, the changed variable keeps child processes from repeating it.
-    if named := os.environ.get(VARIABLE):
-        if folder := _open_or_warn(Path(named).absolute()):
+    if configured_path := os.environ.get(VARIABLE):
+        if folder := _open_or_warn(Path(configured_path).absolute()):
             return folder
         del os.environ[VARIABLE]
+
     if VARIABLE not in os.environ and WHEEL_KERNELS.is_dir():
         if folder := _open_or_warn(WHEEL_KERNELS):
             return folder

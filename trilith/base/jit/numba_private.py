@@ -87,7 +87,8 @@ def _warn_unsupported_numba(why: str, fallback: Fallback) -> None:
 def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
     """Make a dispatcher cache its code on disk. After a failure, return False: the dispatcher is then unusable.
 
-    digest: A hash of the sources that the code depends on. name: The kernel's name, if it is one of Trilith's.
+    digest: A hash of the sources that the code depends on.
+    name: The kernel's name, if it is one of Trilith's.
     """
     try:
         if name is None:
@@ -174,20 +175,23 @@ def _compile_under_lock(dispatcher: Any) -> None:
     Otherwise each process of a starting job would spend a minute compiling the same kernels. This cannot
     deadlock, because numba compiles in one thread per process and kernels have no call cycles.
     """
-    cache, compiler = dispatcher._cache, dispatcher._compiler
-    compile_alone, save = compiler.compile, cache.save_overload
+    cache = dispatcher._cache
+    compiler = dispatcher._compiler
+    compile_unlocked = compiler.compile
+    save = cache.save_overload
 
     def compile_or_load(types: Any, return_type: Any) -> Any:
         with compile_lock(cache._cache_file.path):
-            found = cache.load_overload(types, dispatcher.targetctx)
-            if found is None:
-                found = compile_alone(types, return_type)
-                save(types, found)
+            # Another process may have compiled the kernel while this one waited for the lock.
+            compiled = cache.load_overload(types, dispatcher.targetctx)
+            if compiled is None:
+                compiled = compile_unlocked(types, return_type)
+                save(types, compiled)
             else:
                 dispatcher.targetctx.insert_user_function(
-                    found.entry_point, found.fndesc, [found.library]
+                    compiled.entry_point, compiled.fndesc, [compiled.library]
                 )
-        return found
+        return compiled
 
     compiler.compile = compile_or_load
     # numba would save the result of compile() again, but it is already saved.
@@ -242,9 +246,9 @@ def _private_temp_folder() -> Path:
     """Return this user's cache directory in the temp folder, or a new one if other users can write to it."""
     folder = Path(tempfile.gettempdir()) / f"trilith-kernels-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
-    found = folder.lstat()
-    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
-    if is_own and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+    status = folder.lstat()
+    is_own_directory = stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid()
+    if is_own_directory and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         return folder
     return Path(tempfile.mkdtemp(prefix="trilith-kernels-"))
 
@@ -259,15 +263,18 @@ class _PrecompiledFirstCache:
     """
 
     def __init__(self, dispatcher: Any, digest: str, name: str) -> None:
-        self._dispatcher, self._digest, self._name = dispatcher, digest, name
-        self._default_cache = dispatcher._cache  # until it is opened, one that holds nothing
+        self._dispatcher = dispatcher
+        self._digest = digest
+        self._name = name
+        self._default_cache = dispatcher._cache  # numba's null cache, until the first miss
         self._is_open = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._default_cache, name)
 
     def load_overload(self, signature: Any, target: Any) -> Any:
-        folder, types = active_kernel_folder(), _format_signature(signature)
+        folder = active_kernel_folder()
+        types = _format_signature(signature)
         code = None if folder is None else folder.read(self._name, types)
         if folder is not None and code is not None:
             try:
@@ -277,18 +284,19 @@ class _PrecompiledFirstCache:
                 folder.record_miss(
                     self._name, types, f"cannot be loaded by this numba version ({error})"
                 )
+
         if not self._is_open:
             self._is_open = True
             self._open_numba_cache(folder)
-        found = self._default_cache.load_overload(signature, target)
-        if found is None and isinstance(self._default_cache, _core.caching.FunctionCache):
+        compiled = self._default_cache.load_overload(signature, target)
+        if compiled is None and isinstance(self._default_cache, _core.caching.FunctionCache):
             report_cache_miss()
-        return found
+        return compiled
 
     def _open_numba_cache(self, folder: KernelFolder | None) -> None:
         dispatcher = self._dispatcher
         try:
-            dispatcher._cache = copy(self._default_cache)  # what fails halfway spoils the copy
+            dispatcher._cache = copy(self._default_cache)  # a failure damages only the copy
             _enable_cache(dispatcher, self._digest)
             self._default_cache = dispatcher._cache
             if isinstance(folder, WritableKernelFolder):
@@ -300,7 +308,9 @@ class _PrecompiledFirstCache:
 
     def _mirror_to_folder(self, folder: WritableKernelFolder, cache_file: Any) -> None:
         """Copy each compiled kernel to `folder` whenever numba loads it from its cache or saves it there."""
-        load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
+        load = cache_file.load
+        save = cache_file.save
+        dumps = _core.serialize.dumps
 
         def copy_to_folder(key: Any, parts: Any) -> Any:
             if parts is not None:
@@ -325,6 +335,7 @@ def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
     rebuild = partial(_core.compiler.CompileResult._rebuild, target)
     if needs_fallback(_SLOW_LOADING):
         return rebuild(*parts)
+
     try:
         (name, kind, (machine_code, bitcode)), description, *others = parts
         # numba would find the entry point's name in the IR.
@@ -332,6 +343,8 @@ def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
     except (AttributeError, TypeError, ValueError) as error:
         _warn_unsupported_numba(type(error).__name__, _SLOW_LOADING)
         return rebuild(*parts)
+
+    # Rebuild with empty IR, and parse the real IR only if numba asks for it.
     compiled = rebuild((name, kind, (machine_code, _empty_bitcode())), description, *others)
     compiled.library._get_module_for_linking = cache(partial(llvm.parse_bitcode, bitcode))
     return compiled

@@ -82,7 +82,9 @@ class _TaskRunner:
         processes: int | None,
         count_one: Callable[[], None],
     ) -> None:
-        self._tasks, self._processes, self._on_task_done = deque(tasks), processes, count_one
+        self._tasks = deque(tasks)
+        self._processes = processes
+        self._on_task_done = count_one
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
 
@@ -132,11 +134,12 @@ class _CompilerProcess:
 
     def __init__(self, may_start: Callable[[], bool]) -> None:
         self._may_start = may_start
-        self._child: Any = None
+        self._child: Any = None  # (process, channel) once it has started
 
     @contextmanager
     def bind_to_thread(self) -> Iterator[None]:
-        outer, _thread.compiler = getattr(_thread, "compiler", None), self
+        outer = getattr(_thread, "compiler", None)
+        _thread.compiler = self
         try:
             yield
         finally:

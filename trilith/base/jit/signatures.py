@@ -41,18 +41,24 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
 
 
 def _dummy_argument(name: str, hint: Any, call: dict[str, str]) -> object:
-    """Build a dummy value from a parameter's type hint, so that numba can infer the parameter's type."""
+    """Build a dummy value from a parameter's type hint, so that numba can infer the parameter's type.
+
+    call: The keywords of one @with_signature.
+    """
     if hint == arrays.Int:
         return 0
+
+    # A hint without arguments is a scalar type or a named tuple.
     if not get_args(hint):
         if not issubclass(hint, tuple):
             return hint()
         fields = get_type_hints(hint, localns=vars(arrays))
         return hint(*(_dummy_argument(*field, {}) for field in fields.items()))
+
     # An array: ndarray[shape, dtype[kind]], or NDArray[kind] where that is an alias of its own.
-    kind = get_args(hint)[-1]
-    is_in = {key for key, names in call.items() if name in names.split()}
-    dimensions = 3 if "cubes" in is_in else 2 if "matrices" in is_in else 1
-    array = np.zeros((2,) * dimensions, next(iter(get_args(kind)), kind))
-    array.flags.writeable = "read_only" not in is_in
+    dtype_hint = get_args(hint)[-1]
+    keywords = {key for key, names in call.items() if name in names.split()}
+    dimensions = 3 if "cubes" in keywords else 2 if "matrices" in keywords else 1
+    array = np.zeros((2,) * dimensions, next(iter(get_args(dtype_hint)), dtype_hint))
+    array.flags.writeable = "read_only" not in keywords
     return array

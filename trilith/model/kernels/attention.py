@@ -63,29 +63,39 @@ def attend(
     UNITS], scratch. units (float32[m, UNITS]) and shares (float32[m]) are written for the backward pass.
     """
     dim = width - lead
-    part = dim * UNITS
+    matrix_size = dim * UNITS
     for i in range(targets.shape[0]):
         begin, end = load(offsets, i), load(offsets, i + 1)
         if begin == end:
             continue
-        # Fold the target into one matrix and one bias that all history entries share.
-        q = load(targets, i) * width + lead
+
+        # Fold the target into one matrix and one bias that all history entries share:
+        # own[:dim] is W[0] + q[:, None] * W[1], and own[dim] is q @ W[2].
+        target_at = load(targets, i) * width + lead
         _fill_zeros(own)
         for d in range(dim):
             copy_16_floats(own, d * UNITS, weight, d * UNITS)
-            add_16_floats(own, d * UNITS, load(rows, q + d), weight, part + d * UNITS)
-            add_16_floats(own, part, load(rows, q + d), weight, 2 * part + d * UNITS)
+            add_16_floats(
+                own, d * UNITS, load(rows, target_at + d), weight, matrix_size + d * UNITS
+            )
+            add_16_floats(
+                own, matrix_size, load(rows, target_at + d), weight, 2 * matrix_size + d * UNITS
+            )
+
         for k in range(begin, end):
-            h, at = load(entries, k) * width + lead, k * UNITS
-            copy_16_floats(units, at, own, part)
-            add_16_floats(units, at, _ONE, by_place, min(k - begin, PLACES - 1) * UNITS)
+            entry_at = load(entries, k) * width + lead
+            units_at = k * UNITS
+            copy_16_floats(units, units_at, own, matrix_size)
+            add_16_floats(units, units_at, _ONE, by_place, min(k - begin, PLACES - 1) * UNITS)
             for d in range(dim):
-                add_16_floats(units, at, load(rows, h + d), own, d * UNITS)
+                add_16_floats(units, units_at, load(rows, entry_at + d), own, d * UNITS)
             for u in range(UNITS):
-                store(units, at + u, max(load(units, at + u), _ZERO))
-            share = _ONE / np.float32(end - begin) + _dot(units, at, out, 0, UNITS)
+                store(units, units_at + u, max(load(units, units_at + u), _ZERO))
+
+            # The share is the entry's attention weight.
+            share = _ONE / np.float32(end - begin) + _dot(units, units_at, out, 0, UNITS)
             store(shares, k, share)
-            add_scaled(pooled, i * width + lead, share, rows, h, dim)
+            add_scaled(pooled, i * width + lead, share, rows, entry_at, dim)
 
 
 @kernel
@@ -113,35 +123,49 @@ def attend_gradient(
     Overwrites `units` with its gradient. Scratch: turned, float32[UNITS, dim]; down, float32[dim + 1, UNITS].
     """
     dim = width - lead
-    part = dim * UNITS
+    matrix_size = dim * UNITS
     for i in range(targets.shape[0]):
         begin, end = load(offsets, i), load(offsets, i + 1)
         if begin == end:
             continue
-        q, above = load(targets, i) * width + lead, i * width + lead
+        target_at = load(targets, i) * width + lead
+        dpooled_at = i * width + lead
+
+        # `turned` is the transpose of attend()'s folded matrix, W[0] + q[:, None] * W[1].
         for d in range(dim):
             for u in range(UNITS):
-                product = load(rows, q + d) * load(weight, part + d * UNITS + u)
+                product = load(rows, target_at + d) * load(weight, matrix_size + d * UNITS + u)
                 store(turned, u * dim + d, load(weight, d * UNITS + u) + product)
+
+        # `down` accumulates the gradient of the folded matrix, and in its last row that of the folded bias.
         _fill_zeros(down)
         for k in range(begin, end):
-            h, at = load(entries, k) * width + lead, k * UNITS
-            dshare = _dot(dpooled, above, rows, h, dim)
-            add_16_floats(dout, 0, dshare, units, at)
-            add_scaled(drows, h, load(shares, k), dpooled, above, dim)
+            entry_at = load(entries, k) * width + lead
+            units_at = k * UNITS
+
+            # Backpropagate through pooled += share * h, and share = 1 / L + units . out.
+            dshare = _dot(dpooled, dpooled_at, rows, entry_at, dim)
+            add_16_floats(dout, 0, dshare, units, units_at)
+            add_scaled(drows, entry_at, load(shares, k), dpooled, dpooled_at, dim)
+
+            # Backpropagate through the ReLU, and into the entry's embedding, by_place and `down`.
             for u in range(UNITS):
-                dunit = dshare * load(out, u) * np.float32(load(units, at + u) > _ZERO)
-                store(units, at + u, dunit)
-                add_scaled(drows, h, dunit, turned, u * dim, dim)
-            add_16_floats(dby_place, min(k - begin, PLACES - 1) * UNITS, _ONE, units, at)
-            add_16_floats(down, part, _ONE, units, at)
+                dunit = dshare * load(out, u) * np.float32(load(units, units_at + u) > _ZERO)
+                store(units, units_at + u, dunit)
+                add_scaled(drows, entry_at, dunit, turned, u * dim, dim)
+            add_16_floats(dby_place, min(k - begin, PLACES - 1) * UNITS, _ONE, units, units_at)
+            add_16_floats(down, matrix_size, _ONE, units, units_at)
             for d in range(dim):
-                add_16_floats(down, d * UNITS, load(rows, h + d), units, at)
+                add_16_floats(down, d * UNITS, load(rows, entry_at + d), units, units_at)
+
+        # Unfold `down` into the gradients of W[0], W[1], W[2] and the target.
         for d in range(dim):
             line = d * UNITS
             add_16_floats(dweight, line, _ONE, down, line)
-            add_16_floats(dweight, part + line, load(rows, q + d), down, line)
-            add_16_floats(dweight, 2 * part + line, load(rows, q + d), down, part)
-            dtarget = _dot(weight, part + line, down, line, UNITS)
-            dtarget += _dot(weight, 2 * part + line, down, part, UNITS)
-            store(drows, q + d, load(drows, q + d) + dtarget)
+            add_16_floats(dweight, matrix_size + line, load(rows, target_at + d), down, line)
+            add_16_floats(
+                dweight, 2 * matrix_size + line, load(rows, target_at + d), down, matrix_size
+            )
+            dtarget = _dot(weight, matrix_size + line, down, line, UNITS)
+            dtarget += _dot(weight, 2 * matrix_size + line, down, matrix_size, UNITS)
+            store(drows, target_at + d, load(drows, target_at + d) + dtarget)

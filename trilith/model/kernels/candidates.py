@@ -21,18 +21,23 @@ _ZERO = np.float32(0)
 def pool_entries(
     places: I64, offsets: I64, rows: F32, poolings: I64, order: I64, shared: Int, n: Int, out: F32
 ) -> None:
-    """Write each entry's pooled rows to `out` (float32[entries, width]); see features.candidates."""
+    """Write each entry's pooled rows to `out` (float32[entries, width]); see features.candidates.
+
+    Each of the first `shared` fields in `order` has one entry, and each other field has one for each of the n
+    candidates. Entry e pools the rows places[offsets[e]:offsets[e + 1]].
+    """
     thread = release_gil_if(len(places) > BRIEF)
-    width, entry = len(out) // (len(offsets) - 1), 0
+    width = len(out) // (len(offsets) - 1)
+    entry = 0
     for f in range(len(order)):
         pooling = poolings[order[f]]
         for _ in range(1 if f < shared else n):
             begin, end = load(offsets, entry), load(offsets, entry + 1)
             scale = pooling_weight(pooling, end - begin)
-            first = pool_rows(
+            linear_weight = pool_rows(
                 rows, width, np.int64(1), places[begin:end], scale, out, entry * width + 1
             )
-            store(out, entry * width, scale * first)
+            store(out, entry * width, scale * linear_weight)
             entry += 1
     restore_gil(thread)
 
@@ -41,11 +46,12 @@ def pool_entries(
 def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
     """Add each candidate's linear weights to its logit. `places` indexes `rows` as in add_pairs()."""
     n = logits.shape[0]
-    base = _ZERO
+    shared_logit = _ZERO
     for f in range(shared):
-        base += load(rows, load(places, f))
+        shared_logit += load(rows, load(places, f))
     for i in range(n):
-        store(logits, i, load(logits, i) + base)
+        store(logits, i, load(logits, i) + shared_logit)
+
     for at in range(shared, len(places), n):
         for i in range(n):
             store(logits, i, load(logits, i) + load(rows, load(places, at + i)))
@@ -72,29 +78,38 @@ def add_pairs(
 ) -> None:
     """Add each candidate's linear and pairwise terms to its logit, and copy its embeddings to `x`.
 
-    rows: float32[u, 1 + dim]. places: int64[shared + others * n], the rows of the shared fields, then the
-        candidates' rows by field. Scratch: own, float32[u]; sums, float32[2 * dim]. If width > 0, x_shared
-        (float32[shared * dim]) gets the shared embeddings, and x (float32[n, width]) the candidates'.
+    rows: float32[u, 1 + dim].
+    places: int64[shared + others * n], the rows of the shared fields, then the candidates' rows by field.
+    Scratch: own, float32[u]; sums, float32[2 * dim]. If width > 0, x_shared (float32[shared * dim]) gets the
+        shared embeddings, and x (float32[n, width]) the candidates'.
+
+    Over the rows [w | v] of a candidate's fields, the terms are sum(w - |v|^2 / 2) + |sum(v)|^2 / 2.
     """
     n = logits.shape[0]
     if n == 0:
         return
     thread = release_gil_if(len(places) > BRIEF)
     fields = (len(places) - shared) // n
+
+    # Compute w - |v|^2 / 2 once for each distinct row.
     for r in range(own.shape[0]):
         at = r * (dim + 1)
         store(own, r, load(rows, at) - _HALF * sum_of_squares(rows, at + 1, dim))
+
+    # Sum the shared embeddings in sums[:dim].
     for d in range(dim):
         store(sums, d, _ZERO)
-    base = _ZERO
+    shared_logit = _ZERO
     for f in range(shared):
         r = load(places, f)
-        base += load(own, r)
+        shared_logit += load(own, r)
         add_scaled(sums, 0, _ONE, rows, r * (dim + 1) + 1, dim)
         if width:
             copy_floats(x_shared, f * dim, rows, r * (dim + 1) + 1, dim)
+
+    # Each candidate continues from that sum, in sums[dim:].
     for i in range(n):
-        total = load(logits, i) + base
+        total = load(logits, i) + shared_logit
         copy_floats(sums, dim, sums, 0, dim)
         for f in range(fields):
             r = load(places, shared + f * n + i)

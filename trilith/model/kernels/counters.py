@@ -1,4 +1,9 @@
-"""Kernels that read and update statistics, such as clicks per item, in stream order."""
+"""Kernels that read and update statistics, such as clicks per item, in stream order.
+
+ps.kernels.counters describes a row. `at` is a row's offset in `rows`, or -1 if the ID has none. A window has two
+time buckets (panes) of panes[window] ticks, whose words alternate: the newest bucket, and then the one before it.
+Outcome 0 is a view.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +44,19 @@ NEVER_S = float(1 << 24)
 # Smoothing: the global rate or mean counts as this many observations of each ID.
 _PRIOR = 10.0
 
+# The columns of `measures`.
+_KEY, _KIND, _OUTCOME, _WINDOW = range(4)
+
 
 @kernel
 def slate_offsets(groups: U64, event_ts_us: I64, slates: I64, ticks: I64) -> Int:
     """Write the start of each slate and the end of the last to `slates`, and return the number written.
 
-    groups: uint64[n], equal within a slate. ticks: int64[n], set to each event's 2-second time bucket.
+    groups: uint64[n], equal within a slate.
+    ticks: int64[n], set to each event's 2-second time bucket.
     """
-    n, count = len(groups), 0
+    n = len(groups)
+    count = 0
     for i in range(n):
         if i == 0 or groups[i] != groups[i - 1]:
             slates[count] = i
@@ -75,20 +85,29 @@ def last_acted_items(
 ) -> None:
     """Set out[i] to the last item that example i's ID (such as a user) acted on before its slate, or to 0.
 
-    places: int64[n], the counter row of that ID. slates: int64[p + 1], slate offsets. items: int64[n], 48
-        bits of each item shown. rows: uint32[u * width]. longest: The longest window in 2-second ticks.
-        orders: int64[n], tie-breakers for equal times. marks, times, last_orders, lasts: int64[u], scratch.
+    places: int64[n], the counter row of that ID.
+    slates: int64[p + 1], slate offsets.
+    items: int64[n], 48 bits of each item shown.
+    rows: uint32[u * width].
+    longest: The longest window in 2-second ticks.
+    orders: int64[n], tie-breakers for equal times.
+    marks, times, last_orders, lasts: int64[u], scratch.
     """
+    # Copy each row's last action (item, time and sort key), and the time of its last event.
     for row in range(len(marks)):
         marks[row] = last_acted_item(rows, row * layout.width, layout)
         times[row] = np.int64(load(rows, row * layout.width + TIMES + 1))
         last_orders[row] = sort_key_at(rows, row * layout.width + layout.order_at)
         lasts[row] = np.int64(load(rows, row * layout.width + LAST))
+
+    # Read the whole slate before applying its actions to the copies.
     for slate in range(len(slates) - 1):
         for i in range(slates[slate], slates[slate + 1]):
             row = places[i]
-            is_known = panes_behind(max(ticks[slates[slate]], lasts[row]), times[row], longest) <= 1
-            out[i] = marks[row] if is_known else 0
+            is_recent = (
+                panes_behind(max(ticks[slates[slate]], lasts[row]), times[row], longest) <= 1
+            )
+            out[i] = marks[row] if is_recent else 0
         for i in range(slates[slate], slates[slate + 1]):
             row = places[i]
             lasts[row] = max(lasts[row], ticks[i])
@@ -98,17 +117,21 @@ def last_acted_items(
 
 @inlined
 def _bucket_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
-    """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`."""
+    """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`.
+
+    The current bucket counts fully. The one before it counts by the fraction that the window still overlaps.
+    """
     last = np.int64(load(rows, at + LAST))
     now = max(tick, last) - 1
-    into = np.int64(np.uint32(now) % np.uint32(pane))
-    behind = now - into - (last - 1)  # ticks from the last event to the current pane
-    left: float = 1.0 - into / pane
+    ticks_into_pane = np.int64(np.uint32(now) % np.uint32(pane))
+    behind = now - ticks_into_pane - (last - 1)  # ticks from the last event to the current pane
+    overlap: float = 1.0 - ticks_into_pane / pane
+
     if last == 0 or behind > pane:
         return 0.0, 0.0
     if behind > 0:
-        return left, 0.0
-    return 1.0, left
+        return overlap, 0.0
+    return 1.0, overlap
 
 
 @inlined
@@ -137,12 +160,13 @@ def _read_split_integer(rows: U32, i: Int) -> Int:
 def _read_fixed_point_sum(rows: U32, i: Int) -> float:
     """Decode the signed fixed-point sum that is stored in four words from rows[i] on."""
     low, high = _read_split_integer(rows, i), _read_split_integer(rows, i + 4)
-    half, unit = 2.0 ** (2 * PART_BITS), 2.0**-FRACTION_BITS
+    high_scale = 2.0 ** (2 * PART_BITS)
+    unit = 2.0**-FRACTION_BITS
     if high >> (2 * PART_BITS - 1) == 0:
-        return (float(high) * half + float(low)) * unit
+        return (float(high) * high_scale + float(low)) * unit
     # Negative sums are stored in two's complement.
-    most = (np.int64(1) << 2 * PART_BITS) - 1
-    return -(float(most - high) * half + float(most - low + 1)) * unit
+    all_ones = (np.int64(1) << 2 * PART_BITS) - 1
+    return -(float(all_ones - high) * high_scale + float(all_ones - low + 1)) * unit
 
 
 @inlined
@@ -152,11 +176,11 @@ def _count_and_sum(
     """Return the count and sum of a numeric column's values in the sliding window ending at time `tick`."""
     newest, before = _bucket_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
-    many = newest * float(_read_split_integer(rows, i)) + before * float(
+    count = newest * float(_read_split_integer(rows, i)) + before * float(
         _read_split_integer(rows, i + 1)
     )
     i += 2 * COUNT_PARTS
-    return many, newest * _read_fixed_point_sum(rows, i) + before * _read_fixed_point_sum(
+    return count, newest * _read_fixed_point_sum(rows, i) + before * _read_fixed_point_sum(
         rows, i + 1
     )
 
@@ -176,20 +200,21 @@ def _longest_unsaturated_window(rows: U32, at: Int, layout: CounterLayout) -> In
 @inlined
 def _first_seen_tick(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
     """Return when an ID was first seen in the longest window, in 2-second units, or 0 if it was not."""
-    last, first = np.int64(load(rows, at + LAST)), np.int64(load(rows, at + FIRST))
+    last = np.int64(load(rows, at + LAST))
+    first = np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
     if behind > 1:
         return np.int64(0)
-    before = np.int64(load(rows, at + FIRST + 1))
-    return before if behind == 0 and before > 0 else first
+    first_of_older_pane = np.int64(load(rows, at + FIRST + 1))
+    return first_of_older_pane if behind == 0 and first_of_older_pane > 0 else first
 
 
 @inlined
 def _latest_outcome_tick(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
     """Return when an outcome such as a click last occurred, in 2-second units, or 0 if not recently."""
-    before = np.int64(load(rows, at + TIMES + outcome))
+    outcome_tick = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
-    return before if panes_behind(now, before, longest) <= 1 else np.int64(0)
+    return outcome_tick if panes_behind(now, outcome_tick, longest) <= 1 else np.int64(0)
 
 
 @inlined
@@ -218,13 +243,15 @@ def _compute_measure(
     """
     longest = panes[layout.windows - 1]
     if kind == MEAN:
-        many, total = 0.0, 0.0
+        count = 0.0
+        total = 0.0
         if at >= 0:
             column = outcome - layout.outcomes
-            many, total = _count_and_sum(rows, at, tick, window, column, layout, panes)
+            count, total = _count_and_sum(rows, at, tick, window, column, layout, panes)
         if math.isnan(usual):
-            return total / many if many > 0.0 else usual
-        return (total + usual * _PRIOR) / (many + _PRIOR)
+            return total / count if count > 0.0 else usual
+        return (total + usual * _PRIOR) / (count + _PRIOR)
+
     if kind == AGE:
         return _seconds_since(tick, _first_seen_tick(rows, at, tick, longest) if at >= 0 else 0)
     return _seconds_since(
@@ -263,54 +290,61 @@ def _measure_slate(
 ) -> None:
     """Compute the statistics of the items in a slate from earlier events only; see measure_and_count()."""
     width = layout.width
-    whole = places[0, begin] * width
-    longest = _longest_unsaturated_window(rows, whole, layout)
-    views = _window_count(rows, whole, tick, longest, 0, layout, panes)
+
+    # Compute the global rates and means, toward which those of each ID are smoothed. A global rate starts
+    # from one imaginary outcome in ten views.
+    global_at = places[0, begin] * width
+    longest = _longest_unsaturated_window(rows, global_at, layout)
+    views = _window_count(rows, global_at, tick, longest, 0, layout, panes)
     for outcome in range(1, layout.outcomes):
-        found = _window_count(rows, whole, tick, longest, outcome, layout, panes)
-        usual[outcome] = (found + 1.0) / (max(views, found) + 10.0)
+        value = _window_count(rows, global_at, tick, longest, outcome, layout, panes)
+        usual[outcome] = (value + 1.0) / (max(views, value) + 10.0)
     for column in range(layout.numbers):
-        many, total = _count_and_sum(rows, whole, tick, layout.windows - 1, column, layout, panes)
-        usual[layout.outcomes + column] = total / many if many > 0.0 else np.nan
+        count, total = _count_and_sum(
+            rows, global_at, tick, layout.windows - 1, column, layout, panes
+        )
+        usual[layout.outcomes + column] = total / count if count > 0.0 else np.nan
+
+    # Compute the measures in runs [first, last).
     first = 0
     while first < len(measures):
-        key, kind, window, last = (
-            measures[first, 0],
-            measures[first, 1],
-            measures[first, 3],
-            first + 1,
-        )
+        key = measures[first, _KEY]
+        kind = measures[first, _KIND]
+        window = measures[first, _WINDOW]
+        last = first + 1
         # Adjacent counts and rates of one window share the expensive part, a division.
         while (
             last < len(measures)
-            and max(kind, measures[last, 1]) <= RATE
-            and (measures[last, 0] == key and measures[last, 3] == window)
+            and max(kind, measures[last, _KIND]) <= RATE
+            and (measures[last, _KEY] == key and measures[last, _WINDOW] == window)
         ):
             last += 1
+
         for i in range(begin, end):
             at = places[key, i] * width if places[key, i] >= 0 else -1
             if i > begin and places[key, i] == places[key, i - 1]:
+                # The ID is that of the previous example, as a slate's user is.
                 for m in range(first, last):
                     out[m, i] = out[m, i - 1]
             elif kind <= RATE:
                 newest, before = (
                     _bucket_weights(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
                 )
-                counts = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
-                views = _weighted_count(rows, counts, newest, before)
+                counts_at = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
+                views = _weighted_count(rows, counts_at, newest, before)
                 for m in range(first, last):
-                    outcome = measures[m, 2]
-                    found = _weighted_count(rows, counts + 2 * outcome, newest, before)
-                    is_rate = measures[m, 1] == RATE
+                    outcome = measures[m, _OUTCOME]
+                    value = _weighted_count(rows, counts_at + 2 * outcome, newest, before)
+                    is_rate = measures[m, _KIND] == RATE
                     out[m, i] = _approximate_log2(
-                        _smoothed_odds(found, views, usual[outcome]) if is_rate else 1.0 + found
+                        _smoothed_odds(value, views, usual[outcome]) if is_rate else 1.0 + value
                     )
             else:
-                outcome = measures[first, 2]
-                found = _compute_measure(
+                outcome = measures[first, _OUTCOME]
+                value = _compute_measure(
                     rows, at, tick, kind, outcome, window, usual[outcome], layout, panes
                 )
-                out[first, i] = np.float32(found) if kind == MEAN else _approximate_log2(found)
+                out[first, i] = np.float32(value) if kind == MEAN else _approximate_log2(value)
         first = last
 
 
@@ -335,19 +369,24 @@ def measure_and_count(
     """Compute each slate's statistics from earlier events, then count the slate's own events.
 
     places: int64[keys, n], the row of each example's IDs, or -1. Key 0 is the global row of all examples.
-    happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], each example's numeric values.
-    rows: uint32[u * width], updated in place. counted: Like rows but zeroed; gets only the new counts. If it
-        is empty, nothing is counted. For orders and items, see last_acted_items().
-    measures: int64[m, 4], (key, kind, outcome, window). usual: float64[outcomes + columns], scratch.
+    happened: uint8[outcomes, n].
+    parts: uint32[n * columns * PARTS], each example's numeric values.
+    rows: uint32[u * width], updated in place.
+    counted: Like rows but zeroed; gets only the new counts. If it is empty, nothing is counted. For orders
+        and items, see last_acted_items().
+    measures: int64[m, 4], (key, kind, outcome, window).
+    usual: float64[outcomes + columns], scratch.
     out: float32[m, n], log(1 + count), log(1 + seconds), the log odds of a rate, or a mean.
     """
-    keys, width = len(places), layout.width
+    keys = len(places)
+    width = layout.width
     for slate in range(len(slates) - 1):
         begin, end = slates[slate], slates[slate + 1]
         if begin == end:
             continue
         tick = ticks[begin]
         _measure_slate(places, begin, end, tick, rows, layout, panes, measures, usual, out)
+
         if len(counted) == 0:
             continue
         for key in range(keys):
@@ -384,6 +423,7 @@ def _record_event(
     layout: CounterLayout,
     panes: I64,
 ) -> None:
+    """Add the outcomes and numbers of example i to the row at rows[at]. Outcome 1 also sets the last action."""
     advance_windows(rows, at, tick, layout, panes)
     if layout.outcomes > 1 and happened[1, i]:
         record_last_action(rows, at, tick, order, item, layout, panes)
@@ -391,8 +431,8 @@ def _record_event(
         if happened[outcome, i]:
             count_outcome(rows, at, tick, outcome, layout, panes)
     for column in range(layout.numbers):
-        own = PARTS * (i * layout.numbers + column)
-        add_number(rows, at, tick, column, parts, own, layout, panes)
+        parts_at = PARTS * (i * layout.numbers + column)
+        add_number(rows, at, tick, column, parts, parts_at, layout, panes)
 
 
 @with_signature(matrices="places measures measured inputs out")

@@ -32,19 +32,24 @@ def gather(
 ) -> None:
     """Gather each example's embeddings into `out` at the offsets `columns`, and add its weights to `linear`.
 
-    rows: float32[u, width]. inverse: int64[fields, n]. linear: float32[n]. out: float32[n, D].
+    rows: float32[u, width].
+    inverse: int64[fields, n].
+    linear: float32[n].
+    out: float32[n, D].
     """
-    n, fields = linear.shape[0], columns.shape[0]
+    n = linear.shape[0]
+    fields = columns.shape[0]
     if n == 0:
         return
     out_width = out.shape[0] // n
+
     for i in range(n):
         total = load(linear, i)
         for f in range(fields):
-            at = load(inverse, f * n + i) * width
+            row_at = load(inverse, f * n + i) * width
             if lead:
-                total += load(rows, at)
-            copy_floats(out, i * out_width + load(columns, f), rows, at + lead, width - lead)
+                total += load(rows, row_at)
+            copy_floats(out, i * out_width + load(columns, f), rows, row_at + lead, width - lead)
         store(linear, i, total)
 
 
@@ -61,22 +66,25 @@ def scatter(
 ) -> None:
     """Backpropagate through gather(): add each occurrence's gradient to `grads` (float32[u, width]).
 
-    times: The factor applied to dvectors. columns: -1 for a field that has no embedding in dvectors.
+    times: The factor applied to dvectors.
+    columns: -1 for a field that has no embedding in dvectors.
     """
-    n, fields = dlinear.shape[0], columns.shape[0]
+    n = dlinear.shape[0]
+    fields = columns.shape[0]
     if n == 0:
         return
     in_width = dvectors.shape[0] // n
+
     for first in range(0, fields, FIELDS_AT_ONCE):
         for i in range(n):
             for f in range(first, min(fields, first + FIELDS_AT_ONCE)):
-                at = load(inverse, f * n + i) * width
+                row_at = load(inverse, f * n + i) * width
                 if lead:
-                    store(grads, at, load(grads, at) + load(dlinear, i))
+                    store(grads, row_at, load(grads, row_at) + load(dlinear, i))
                 column = load(columns, f)
                 if column >= 0:
                     add_scaled(
-                        grads, at + lead, times, dvectors, i * in_width + column, width - lead
+                        grads, row_at + lead, times, dvectors, i * in_width + column, width - lead
                     )
 
 
@@ -123,18 +131,24 @@ def gather_pooled(
 ) -> None:
     """Gather the embeddings of multi-valued features, and pool each list into `out`.
 
-    inverse, starts, lines, offsets: The row of each value, as PackedColumns. poolings: See POOLING_CODES.
+    inverse, starts, lines, offsets: The row of each value, as PackedColumns.
+    poolings: See POOLING_CODES.
     sums: Empty, or float32[n, dim] to also add the terms of a factorization machine, as gather_pairs() does.
     """
-    n, dim = linear.shape[0], width - lead
+    n = linear.shape[0]
+    dim = width - lead
     for f in range(columns.shape[0] if n else 0):
-        start, first, out_width = load(starts, f), load(lines, f) * (n + 1), out.shape[0] // n
+        start = load(starts, f)
+        line_at = load(lines, f) * (n + 1)
+        out_width = out.shape[0] // n
         for i in range(n):
             out_at = i * out_width + load(columns, f)
             prefetch_line(out, out_at + AHEAD * out_width + dim - 1)
-            begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
+
+            begin, end = start + load(offsets, line_at + i), start + load(offsets, line_at + i + 1)
             scale = pooling_weight(load(poolings, f), end - begin)
             weight = pool_rows(rows, width, lead, inverse[begin:end], scale, out, out_at)
+
             total = load(linear, i) + scale * weight
             if sums.shape[0]:
                 add_scaled(sums, i * dim, _ONE, out, out_at, dim)
@@ -161,14 +175,17 @@ def scatter_pooled(
     """Backpropagate through the pooling of gather_pooled(), adding the row gradients to `grads`."""
     n = dlinear.shape[0]
     for f in range(columns.shape[0] if n else 0):
-        start, first, in_width = load(starts, f), load(lines, f) * (n + 1), dvectors.shape[0] // n
+        start = load(starts, f)
+        line_at = load(lines, f) * (n + 1)
+        in_width = dvectors.shape[0] // n
         for i in range(n):
             in_at = i * in_width + load(columns, f)
             prefetch_line(dvectors, in_at + AHEAD * in_width + width - lead - 1)
-            begin, end = start + load(offsets, first + i), start + load(offsets, first + i + 1)
+
+            begin, end = start + load(offsets, line_at + i), start + load(offsets, line_at + i + 1)
             scale = pooling_weight(load(poolings, f), end - begin)
             for k in range(begin, end):
-                at = np.int64(load(inverse, k)) * width
+                row_at = np.int64(load(inverse, k)) * width
                 if lead:
-                    store(grads, at, load(grads, at) + scale * load(dlinear, i))
-                add_scaled(grads, at + lead, scale * times, dvectors, in_at, width - lead)
+                    store(grads, row_at, load(grads, row_at) + scale * load(dlinear, i))
+                add_scaled(grads, row_at + lead, scale * times, dvectors, in_at, width - lead)

@@ -29,6 +29,8 @@ _ABOVE_NINE = np.uint64(0x7676767676767676)  # sets the high bit of a byte above
 # The size of the hash table for the few strings that are aliases of other values. A power of two.
 ALIAS_SLOTS = 512
 
+_CASE_BIT = 32  # turns "E" into "e"
+
 
 @inlined
 def integer_identity(word: np.uint64) -> np.uint64:
@@ -43,10 +45,10 @@ def integer_identity(word: np.uint64) -> np.uint64:
 @kernel
 def integers_to_fids(words: U64, prefix: np.uint64, out: U64) -> None:
     """Compute the feature ID of each integer in `words` as `prefix` plus 48 bits. Arrays are uint64[n]."""
-    seen = np.uint64(0)
+    all_bits = np.uint64(0)
     for i in range(len(words)):
-        seen |= load(words, i)
-    if seen < _IDENTITY_LIMIT:
+        all_bits |= load(words, i)
+    if all_bits < _IDENTITY_LIMIT:
         # Small IDs, the common case, need no hashing. This loop has no branch, so it vectorizes.
         for i in range(len(words)):
             store(out, i, prefix | load(words, i))
@@ -69,11 +71,11 @@ def _is_zero_fraction(text: U8, at: int, end: int) -> bool:
 @inlined
 def _resolve_alias(identity: np.uint64, aliases: U64) -> np.uint64:
     """Look up a string hash in the alias table, and return its replacement, or the hash itself if absent."""
-    at = np.int64(identity & np.uint64(ALIAS_SLOTS - 1))
-    while aliases[2 * at] != np.uint64(0):
-        if aliases[2 * at] == identity:
-            return np.uint64(aliases[2 * at + 1])
-        at = (at + 1) & (ALIAS_SLOTS - 1)
+    slot = np.int64(identity & np.uint64(ALIAS_SLOTS - 1))
+    while aliases[2 * slot] != np.uint64(0):
+        if aliases[2 * slot] == identity:
+            return np.uint64(aliases[2 * slot + 1])
+        slot = (slot + 1) & (ALIAS_SLOTS - 1)
     return identity
 
 
@@ -86,6 +88,7 @@ def _are_digits(digits: np.uint64) -> bool:
 @inlined
 def _parse_eight_digits(digits: np.uint64) -> np.uint64:
     """Return the number whose 8 decimal digits are the bytes of a word, starting with the lowest byte."""
+    # Each step joins neighbors: into numbers of 2 digits, then of 4, and then of 8.
     digits = (digits * np.uint64(10) + (digits >> np.uint64(8))) & np.uint64(0x00FF00FF00FF00FF)
     digits = (digits * np.uint64(100) + (digits >> np.uint64(16))) & np.uint64(0x0000FFFF0000FFFF)
     return (digits * np.uint64(10_000) + (digits >> np.uint64(32))) & np.uint64(0xFFFFFFFF)
@@ -95,42 +98,61 @@ def _parse_eight_digits(digits: np.uint64) -> np.uint64:
 def fid_of_text(
     text: U8, begin: int, end: int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
-    """Return the feature ID of text[begin:end], and whether Python code must compute it instead."""
+    """Return the feature ID of text[begin:end], and whether Python code must compute it instead.
+
+    A string that spells an integer, such as "42", "-7" or "42.0", gets the ID of that integer. Other strings,
+    including those with leading zeros such as "042", are hashed.
+    """
     if begin == end:
         return missing, False
+
+    # Two fast paths parse up to 8 and up to 16 plain digits. The shifts drop the surplus bytes of a word, and
+    # leave leading zeros in their place.
     may_be_number = True
     if end - begin <= 8 <= len(text) - begin:
         # Most IDs fit in a word. Test all its bytes at once, because a loop's exit would be mispredicted.
-        unused = np.uint64(64 - 8 * (end - begin))
-        word, zeros = load_bytes(text, begin) << unused, _ZEROS << unused
+        unused_bits = np.uint64(64 - 8 * (end - begin))
+        word = load_bytes(text, begin) << unused_bits
+        zeros = _ZEROS << unused_bits
         digits = word - zeros
         if _are_digits(digits) and ((text[begin] != ZERO) | (end - begin == 1)):
             return prefix | _parse_eight_digits(digits), False
         # Signs and the decimal point precede "0" in ASCII.
         may_be_number = digits & ~word & _HIGH_BITS != 0
     elif 8 < end - begin <= 16:
-        unused = np.uint64(128 - 8 * (end - begin))
-        high = (load_bytes(text, begin) << unused) - (_ZEROS << unused)
+        unused_bits = np.uint64(128 - 8 * (end - begin))
+        high = (load_bytes(text, begin) << unused_bits) - (_ZEROS << unused_bits)
         low = load_bytes(text, end - 8) - _ZEROS
         if _are_digits(high) & _are_digits(low) & (text[begin] != ZERO):
             whole = _parse_eight_digits(high) * np.uint64(10**8) + _parse_eight_digits(low)
             return prefix | integer_identity(whole), False
+
+    # The general path handles signs, fractions and longer integers.
     if may_be_number:
         negative = text[begin] == MINUS
         first = begin + 1 if negative else begin
-        value, at, fits = parse_digits(text, first, end)
-        if at > first and (text[first] != ZERO or at == first + 1):
-            fraction = at < end and _is_zero_fraction(text, at, end)
-            if at == end or fraction:
+        value, digits_end, fits = parse_digits(text, first, end)
+        if digits_end > first and (text[first] != ZERO or digits_end == first + 1):
+            has_zero_fraction = digits_end < end and _is_zero_fraction(text, digits_end, end)
+            if digits_end == end or has_zero_fraction:
                 if negative and value > INT64_MIN_MAGNITUDE:
                     fits = False
                 if fits:
-                    value = ~value + np.uint64(1) if negative else value
+                    value = ~value + np.uint64(1) if negative else value  # two's complement
                     return prefix | integer_identity(value), False
-            if (fraction and not fits) or (end - first > 3 and _has_exponent(text, first, end)):
+
+            # Python must handle the numbers that may have another canonical spelling.
+            if (has_zero_fraction and not fits) or (
+                end - first > 3 and _has_exponent(text, first, end)
+            ):
                 return missing, True
-            if at + 2 < end and at - first < 8 and _may_be_shortened(text, first, at, end):
+            if (
+                digits_end + 2 < end
+                and digits_end - first < 8
+                and _may_be_shortened(text, first, digits_end, end)
+            ):
                 return missing, True
+
     if end - begin > LONGEST:
         return missing, True
     return prefix | _resolve_alias(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False
@@ -149,10 +171,11 @@ def texts_to_fids(
 ) -> int:
     """Compute the feature IDs of strings. Flag the strings that Python must handle, and return their count.
 
-    starts: int32[n + 1], offsets into text (uint8[m]). missing: The feature ID of the empty string. aliases:
-        A hash table of ALIAS_SLOTS (hash, replacement) pairs; 0 is empty. out: uint64[n], set where other
-        (bool[n]) is False. Flagged are strings over LONGEST bytes, possible floats with an exponent or many digits, and
-        integers over 64 bits that have a fractional part.
+    starts: int32[n + 1], offsets into text (uint8[m]).
+    missing: The feature ID of the empty string.
+    aliases: A hash table of ALIAS_SLOTS (hash, replacement) pairs; 0 is empty.
+    out: uint64[n], set where other (bool[n]) is False. Flagged are strings over LONGEST bytes, possible
+        floats with an exponent or many digits, and integers over 64 bits that have a fractional part.
     """
     others = 0
     for i in range(len(out)):
@@ -179,16 +202,28 @@ def _has_exponent(text: U8, begin: int, end: int) -> bool:
 
 @inlined
 def _may_be_shortened(text: U8, begin: int, point: int, end: int) -> bool:
-    """Return whether FractionRules.canonical() may change a string whose leading digits end at `point`."""
-    digits, at, _ = parse_digits(text, point + (text[point] == POINT), end)
-    if at < end:
-        return bool(2 < end - at < 5 and text[at] | 32 == _E and text[at + 1] == MINUS)
+    """Return whether FractionRules.canonical() may change a string whose leading digits end at `point`.
+
+    A wrong True only costs time, because the caller then applies the exact rule.
+    """
+    decimals, digits_end, _ = parse_digits(text, point + (text[point] == POINT), end)
+    if digits_end < end:
+        # Only a negative exponent of one or two digits, such as e-05, may follow the decimals.
+        return bool(
+            2 < end - digits_end < 5
+            and text[digits_end] | _CASE_BIT == _E
+            and text[digits_end + 1] == MINUS
+        )
+
     places = end - point - 1
     divisor = 1
     for _ in range(places):  # 5**places could raise, which a kernel without the GIL must not
         divisor *= 5
-    is_binary = end - begin > 7 and places < 8 and np.int64(digits) % divisor == 0
-    is_tiny = places > 4 and digits < 100 and text[begin] == ZERO
+
+    # The rule shortens exact float32 values, tiny numbers, and numbers with many decimals and few leading
+    # digits. A fraction is exact in binary only if 5^places divides its decimals.
+    is_binary = end - begin > 7 and places < 8 and np.int64(decimals) % divisor == 0
+    is_tiny = places > 4 and decimals < 100 and text[begin] == ZERO
     return bool(is_binary or is_tiny or (places > 6 and point - begin <= 5))
 
 

@@ -36,15 +36,21 @@ def gather_pairs(
 ) -> None:
     """Accumulate the factorization machine's `sums` and per-feature logit terms, and copy embeddings to `x`.
 
-    rows: float32[u, 1 + dim]. inverse: int64[fields, n]. logits: float32[n]. sums: float32[n, dim].
+    rows: float32[u, 1 + dim].
+    inverse: int64[fields, n].
+    logits: float32[n].
+    sums: float32[n, dim].
     own: float32[u], scratch, or empty to compute a row's own term at each of its occurrences.
     """
-    n, fields, width = logits.shape[0], columns.shape[0], dim + 1
+    n = logits.shape[0]
+    fields = columns.shape[0]
+    width = dim + 1
     if n == 0:
         return
     x_width = x.shape[0] // n
     for r in range(own.shape[0]):
         store(own, r, _own_term(rows, r, dim))
+
     for first in range(0, fields, FIELDS_AT_ONCE):
         for i in range(n):
             total = load(logits, i)
@@ -79,8 +85,8 @@ def _add_sum(
         add_scaled_sum_16(target, at + done, scale, a, a_at + done, b, b_at + done)
         done += 16
     while done < n:
-        moved = scale * load(a, a_at + done) + load(b, b_at + done)
-        store(target, at + done, load(target, at + done) + moved)
+        addend = scale * load(a, a_at + done) + load(b, b_at + done)
+        store(target, at + done, load(target, at + done) + addend)
         done += 1
 
 
@@ -98,28 +104,36 @@ def scatter_pairs(
 ) -> None:
     """Backpropagate through gather_pairs() and add_squares() into `grads` (float32[u, 1 + dim], zeroed).
 
-    pulls: float32[n, dim], dlogits * sums. dx: float32[n, D], the gradient of x, which is scaled by `times`.
+    pulls: float32[n, dim], dlogits * sums.
+    dx: float32[n, D], the gradient of x, which is scaled by `times`.
+    The pairwise terms give an embedding v the gradient dlogit * (sums - v).
     """
-    n, fields, width = dlogits.shape[0], columns.shape[0], dim + 1
+    n = dlogits.shape[0]
+    fields = columns.shape[0]
+    width = dim + 1
     if n == 0:
         return
     x_width = dx.shape[0] // n
+
+    # Add dlogit to each linear weight's gradient, and dlogit * sums + times * dx to the embedding's.
     for first in range(0, fields, FIELDS_AT_ONCE):
         for i in range(n):
-            slope = load(dlogits, i)
+            dlogit = load(dlogits, i)
             for f in range(first, min(fields, first + FIELDS_AT_ONCE)):
-                at = load(inverse, f * n + i) * width
-                store(grads, at, load(grads, at) + slope)
+                row_at = load(inverse, f * n + i) * width
+                store(grads, row_at, load(grads, row_at) + dlogit)
                 column = load(columns, f)
                 if column >= 0:
                     dx_at = i * x_width + column
                     prefetch_line(dx, dx_at + AHEAD * x_width)
-                    _add_sum(grads, at + 1, times, dx, dx_at, pulls, i * dim, dim)
+                    _add_sum(grads, row_at + 1, times, dx, dx_at, pulls, i * dim, dim)
                 else:
-                    add_scaled(grads, at + 1, _ONE, pulls, i * dim, dim)
-    for at in range(0, grads.shape[0], width):
-        if load(grads, at):  # the rows of lists have no gradient yet
-            add_scaled(grads, at + 1, -load(grads, at), rows, at + 1, dim)
+                    add_scaled(grads, row_at + 1, _ONE, pulls, i * dim, dim)
+
+    # Subtract dlogit * v once per row. The linear weight's gradient is the sum of the row's dlogits.
+    for row_at in range(0, grads.shape[0], width):
+        if load(grads, row_at):  # the rows of lists have no gradient yet
+            add_scaled(grads, row_at + 1, -load(grads, row_at), rows, row_at + 1, dim)
 
 
 @kernel

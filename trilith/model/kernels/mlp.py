@@ -58,10 +58,17 @@ def _add_mlp_range(
     h: F32,
     logits: F32,
 ) -> None:
-    """Add the MLP output of examples [begin, end) to `logits`, reusing the shared inputs' sums in `base`."""
-    size, depth, at = end - begin, x.shape[0] // m, np.int64(0)
-    identity = given + depth
-    for p in range(0, widths[1], COLUMNS):
+    """Add the MLP output of examples [begin, end) to `logits`, reusing the shared inputs' sums in `base`.
+
+    given: The number of shared inputs. See add_mlp() for the arrays, and tile.make_tile() for multiply_rows().
+    """
+    size = end - begin
+    depth = x.shape[0] // m
+    layer_at = np.int64(0)
+    identity_at = given + depth
+
+    # The first layer computes relu(base + x @ weights). A floor of zero is the ReLU.
+    for column in range(0, widths[1], COLUMNS):
         for i in range(0, size, ROWS):
             multiply_rows(
                 x,
@@ -71,44 +78,50 @@ def _add_mlp_range(
                 given,
                 depth,
                 packed,
-                p * widths[0],
+                column * widths[0],
                 PANEL * widths[0],
                 base,
-                p,
+                column,
                 h,
-                i * widths[1] + p,
+                i * widths[1] + column,
                 widths[1],
                 _ZERO,
             )
-    at += (widths[0] + 1) * widths[1]
-    below, above = np.int64(0), np.int64(h.shape[0] // 2)
+    layer_at += (widths[0] + 1) * widths[1]
+
+    # The other layers compute relu(bias + h @ weights), alternating between the two halves of `h`.
+    input_at = np.int64(0)
+    output_at = np.int64(h.shape[0] // 2)
     for layer in range(2, widths.shape[0]):
-        width, depth = widths[layer], widths[layer - 1]
-        for p in range(0, width, COLUMNS):
+        width = widths[layer]
+        depth = widths[layer - 1]
+        for column in range(0, width, COLUMNS):
             for i in range(0, size, ROWS):
                 multiply_rows(
                     h,
-                    below + i * depth,
+                    input_at + i * depth,
                     depth,
                     lines,
-                    identity,
+                    identity_at,
                     depth,
                     packed,
-                    at + p * depth,
+                    layer_at + column * depth,
                     PANEL * depth,
                     packed,
-                    at + depth * width + p,
+                    layer_at + depth * width + column,
                     h,
-                    above + i * width + p,
+                    output_at + i * width + column,
                     width,
                     _ZERO,
                 )
-        at += (depth + 1) * width
-        below, above = above, below
+        layer_at += (depth + 1) * width
+        input_at, output_at = output_at, input_at
+
+    # The output layer has one unit.
     width = widths[widths.shape[0] - 1]
     for i in range(begin, end):
-        own = _dot_product(h, below + (i - begin) * width, packed, at, width)
-        store(logits, i, load(logits, i) + own)
+        output = _dot_product(h, input_at + (i - begin) * width, packed, layer_at, width)
+        store(logits, i, load(logits, i) + output)
 
 
 @kernel
@@ -131,16 +144,46 @@ def add_mlp(
     packed: Each layer's weights in panels of PANEL columns and its biases, then the output weights.
     Scratch: base, float32[widths[1]]; h, float32[2 * min(m, AT_ONCE) * max(widths[1:])].
     """
-    n, given = logits.shape[0], shared.shape[0]
+    n = logits.shape[0]
+    shared_inputs = shared.shape[0]
     if n == 0:
         return
-    m, size = (n + MAX_ROWS - 1) // MAX_ROWS * MAX_ROWS, PANEL * widths[0]
-    for p in range(0, widths[1], MAX_COLUMNS):
-        panel, bias = p * widths[0], widths[0] * widths[1] + p
+    m = (n + MAX_ROWS - 1) // MAX_ROWS * MAX_ROWS
+    panel_size = PANEL * widths[0]
+
+    # Compute base = bias + shared @ weights, the part of the first layer that all candidates share.
+    for column in range(0, widths[1], MAX_COLUMNS):
+        panel_at = column * widths[0]
+        bias_at = widths[0] * widths[1] + column
         multiply_row(
-            shared, 0, 0, lines, 0, given, packed, panel, size, packed, bias, base, p, 0, _NO_FLOOR
+            shared,
+            0,
+            0,
+            lines,
+            0,
+            shared_inputs,
+            packed,
+            panel_at,
+            panel_size,
+            packed,
+            bias_at,
+            base,
+            column,
+            0,
+            _NO_FLOOR,
         )
+
     for begin in range(0, n, AT_ONCE):
         _add_mlp_range(
-            x, m, begin, min(n, begin + AT_ONCE), given, lines, widths, packed, base, h, logits
+            x,
+            m,
+            begin,
+            min(n, begin + AT_ONCE),
+            shared_inputs,
+            lines,
+            widths,
+            packed,
+            base,
+            h,
+            logits,
         )

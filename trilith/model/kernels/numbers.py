@@ -23,6 +23,9 @@ ZERO, POINT, MINUS = 48, 46, 45  # in ASCII
 # The number of strings sampled to decide whether most of a column needs the slow path.
 _TRIAL = 64
 
+# Every number with this many digits fits in a uint64.
+_SAFE_DIGITS = 19
+
 
 @inlined
 def parse_digits(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
@@ -34,7 +37,7 @@ def parse_digits(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
         digit = np.uint64(text[at]) - np.uint64(48)  # bytes below "0" wrap to a large number
         if digit > np.uint64(9):
             break
-        if at - begin >= 19 and (
+        if at - begin >= _SAFE_DIGITS and (
             value > _UINT64_MAX_TENTH or (value == _UINT64_MAX_TENTH and digit > _UINT64_MAX_LAST)
         ):
             fits = False
@@ -48,7 +51,8 @@ def parse_digits(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
 def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     """Parse strings of digits with an optional minus sign as int64, and return how many failed to parse.
 
-    starts: int32[n + 1], offsets into text (uint8[m]). out: int64[n], 0 where other (bool[n]) is True.
+    starts: int32[n + 1], offsets into text (uint8[m]).
+    out: int64[n], 0 where other (bool[n]) is True.
     """
     others = 0
     for i in range(len(out)):
@@ -70,21 +74,25 @@ def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
 def parse_decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
     """Parse plain decimal strings such as "-12.50" as float64, and return how many failed to parse.
 
-    starts: int32[n + 1], offsets into text (uint8[m]). out: float64[n], correctly rounded. It is NaN for an
-        empty string and where other (bool[n]) is True: exponents, spaces or too many digits. If most of the
-        first strings fail, the kernel stops early and returns n.
+    starts: int32[n + 1], offsets into text (uint8[m]).
+    out: float64[n], correctly rounded. It is NaN for an empty string and where other (bool[n]) is True:
+        exponents, spaces or too many digits. If most of the first strings fail, the kernel stops early and
+        returns n.
     """
     n = len(out)
-    others = 0
+    failures = 0
     for i in range(n):
         begin, end = int(starts[i]), int(starts[i + 1])
         out[i] = np.nan
         other[i] = False
         if begin == end:
             continue
+
+        # Read all digits as one integer. `places` counts those after the point, and is -1 before it.
         negative = text[begin] == MINUS
         at = begin + 1 if negative else begin
-        digits, places = 0, -1
+        digits = 0
+        places = -1
         mantissa = np.uint64(0)
         while at < end:
             digit = np.uint64(text[at]) - np.uint64(ZERO)  # bytes below "0" wrap to a large number
@@ -97,14 +105,17 @@ def parse_decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
             else:
                 break
             at += 1
-        if at < end or digits == 0 or digits > 19 or mantissa > _EXACT:
+
+        if at < end or digits == 0 or digits > _SAFE_DIGITS or mantissa > _EXACT:
             other[i] = True
-            others += 1
-            if i < _TRIAL and others > _TRIAL // 2:
+            failures += 1
+            if i < _TRIAL and failures > _TRIAL // 2:
                 return n
             continue
+
+        # Both operands are exact, so the one division rounds correctly.
         value = np.float64(mantissa)
         if places > 0:
             value /= _POWERS[places]
         out[i] = -value if negative else value
-    return others
+    return failures

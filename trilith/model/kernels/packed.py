@@ -1,7 +1,7 @@
 """Kernels that copy, transpose and hash the feature IDs of all columns of a batch.
 
 They take the arrays of PackedColumns (model.fid_columns): the IDs that example i has in column c begin at
-fids[starts[c] + offsets[lines[c], i]].
+fids[starts[c] + offsets[lines[c], i]]. Line 0 serves all columns that have one ID per example.
 """
 
 from __future__ import annotations
@@ -28,16 +28,20 @@ def copy_ranges(
 
     begins, lengths: int64[lines, m], the offset and the number of IDs of each range.
     """
-    thread, at = release_gil_if(len(out) > _BRIEF_COPY), 0
+    thread = release_gil_if(len(out) > _BRIEF_COPY)
+    out_at = 0
     m = begins.shape[1]
+
     for c in range(len(starts)):
-        store(out_starts, c, at)
-        start, first = load(starts, c), load(lines, c) * m
+        store(out_starts, c, out_at)
+        start = load(starts, c)
+        first = load(lines, c) * m
         for cell in range(first, first + m):
-            begin, length = start + load(begins, cell), load(lengths, cell)
+            begin = start + load(begins, cell)
+            length = load(lengths, cell)
             for k in range(length):
-                store(out, at + k, load(fids, begin + k))
-            at += length
+                store(out, out_at + k, load(fids, begin + k))
+            out_at += length
     restore_gil(thread)
 
 
@@ -59,24 +63,28 @@ def interleave(
     values: Receives each ID's pooling weight. Both arrays are empty if all columns have one ID per example.
     """
     thread = release_gil_if(len(out) > _BRIEF_COPY)
-    k, n = len(starts), offsets.shape[1] - 1
+    k = len(starts)
+    n = offsets.shape[1] - 1
+
     if len(out_offsets):
-        at = 0
+        out_at = 0
         for i in range(n):
             for c in range(k):
-                store(out_offsets, i * k + c, at)
-                cell, pooling = load(lines, c) * (n + 1) + i, load(poolings, c)
+                store(out_offsets, i * k + c, out_at)
+                cell = load(lines, c) * (n + 1) + i
+                pooling = load(poolings, c)
                 begin = load(starts, c) + load(offsets, cell)
                 length = (
                     0 if pooling == ATTENTION else load(offsets, cell + 1) - load(offsets, cell)
                 )
-                value = pooling_weight(pooling, length)
+                weight = pooling_weight(pooling, length)
                 for j in range(length):
-                    store(out, at + j, load(fids, begin + j))
-                    store(values, at + j, value)
-                at += length
-        store(out_offsets, n * k, at)
+                    store(out, out_at + j, load(fids, begin + j))
+                    store(values, out_at + j, weight)
+                out_at += length
+        store(out_offsets, n * k, out_at)
     else:
+        # With one ID per example, this is a blocked transpose.
         for first in range(0, n, _BLOCK):
             for c in range(k):
                 begin = load(starts, c) + load(offsets, 0)
@@ -100,17 +108,21 @@ def hash_examples(
     fids: U64, starts: I64, lines: I64, offsets: I64, factors: U64, hashes: U64
 ) -> None:
     """Add each example's ID of column c, times factors[c], to its hash. A list counts as the sum of its hashed IDs."""
-    thread, n = release_gil_if(len(fids) > _BRIEF_COPY), len(hashes)
+    thread = release_gil_if(len(fids) > _BRIEF_COPY)
+    n = len(hashes)
     for c in range(len(starts)):
-        start, factor, first = load(starts, c), load(factors, c), load(lines, c) * (n + 1)
-        if first == 0:
+        start = load(starts, c)
+        factor = load(factors, c)
+        line_at = load(lines, c) * (n + 1)
+        if line_at == 0:
+            # The column has one ID per example.
             start += load(offsets, 0)
             for i in range(n):
                 store(hashes, i, load(hashes, i) + factor * load(fids, start + i))
             continue
         for i in range(n):
             total = np.uint64(0)
-            for at in range(load(offsets, first + i), load(offsets, first + i + 1)):
+            for at in range(load(offsets, line_at + i), load(offsets, line_at + i + 1)):
                 total += _split_mix(load(fids, start + at))
             store(hashes, i, load(hashes, i) + factor * total)
     restore_gil(thread)

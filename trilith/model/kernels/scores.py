@@ -20,21 +20,25 @@ _STEPS = (8, 4, 2, 1)
 def _write_scores(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
 ) -> None:
-    n, q = len(values), len(scores)
+    """Implement normal_scores(), which describes the arguments."""
+    n = len(values)
+    q = len(scores)
     for i in range(n):
         for column in range(values.shape[1]):
             out[i, column] = values[i, column]
+
     for c in range(len(columns)):
         column = columns[c]
-        known = quantiles[c, 1:]
+        knots = quantiles[c, 1:]
         if quantiles[c, 0] <= 0:
             for i in range(n):
                 out[i, column] = np.float32(0)
             continue
+
         begin = 0
         while begin < q:  # average the scores that share a quantile
             end = begin + 1
-            while end < q and known[end] <= known[begin]:
+            while end < q and knots[end] <= knots[begin]:
                 end += 1
             mean = np.float32(0)
             for i in range(begin, end):
@@ -42,19 +46,24 @@ def _write_scores(
             for i in range(begin, end):
                 level[i] = mean / np.float32(end - begin)
             begin = end
-        least, most = scores[0], scores[q - 1]
+
+        lowest_score = scores[0]
+        highest_score = scores[q - 1]
         for i in range(n):
             # Nothing here branches, because the processor cannot predict a value's quantile.
-            x, above = values[i, column], np.int64(0)
+            x = values[i, column]
+            above = np.int64(0)
             for step in _STEPS:  # find the first quantile that is not below x
-                above += step * np.int64(load(known, above + step - 1) < x)
+                above += step * np.int64(load(knots, above + step - 1) < x)
             above = min(above, np.int64(q - 1))
             below = max(above - 1, np.int64(0))
-            low, high = load(known, below), load(known, above)
+
+            # Interpolate between the two quantiles, clamp outside their range, and map NaN to 0.
+            low, high = load(knots, below), load(knots, above)
             lower, upper = load(level, below), load(level, above)
             score = upper if high == x else lower + (x - low) / (high - low) * (upper - lower)
-            score = most if x > known[q - 1] else score
-            score = least if x < known[0] else score
+            score = highest_score if x > knots[q - 1] else score
+            score = lowest_score if x < knots[0] else score
             out[i, column] = score if x == x else np.float32(0)
 
 
@@ -65,10 +74,12 @@ def normal_scores(
 ) -> None:
     """Copy `values` (float32[n, k]) to `out`, replacing the given columns with their normal scores.
 
-    columns: int64[c]. quantiles: float32[c, 1 + q], a count followed by the quantile at each of `scores`
-        (float32[q], ascending, q = 15). level: float32[q], scratch. Scores are interpolated between
-        quantiles and clamped outside them. A value equal to several quantiles gets the mean of their scores.
-        NaN maps to 0, as does every value of a column whose count is 0.
+    columns: int64[c].
+    quantiles: float32[c, 1 + q], a count followed by the quantile at each of `scores` (float32[q], ascending,
+        q = 15).
+    level: float32[q], scratch. Scores are interpolated between quantiles and clamped outside them. A value
+        equal to several quantiles gets the mean of their scores. NaN maps to 0, as does every value of a
+        column whose count is 0.
     """
     _write_scores(values, columns, quantiles, scores, level, out)
 

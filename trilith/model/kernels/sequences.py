@@ -37,21 +37,23 @@ def look_up_and_record(
     example flagged in `happened` adds its time (`ticks`), sort key (`orders`) and value (`bits`) to both
     `rows` and `recorded` (uint32[u * width] each).
     """
-    found = 0
+    written = 0
     offsets[0] = 0
     for slate in range(len(slates) - 1):
         for i in range(slates[slate], slates[slate + 1]):
             if places[i] >= 0:
-                at = places[i] * width
-                for entry in range(at, at + most * ENTRY, ENTRY):
+                row_at = places[i] * width
+                for entry in range(row_at, row_at + most * ENTRY, ENTRY):
+                    # The first word of an unused entry is 0.
                     if load(rows, entry) == np.uint32(0):
                         break
-                    out[found] = np.uint64(read_entry_value(rows, entry))
-                    found += 1
-            offsets[i + 1] = found
+                    out[written] = np.uint64(read_entry_value(rows, entry))
+                    written += 1
+            offsets[i + 1] = written
+
         for i in range(slates[slate], slates[slate + 1]):
             if happened[i] and places[i] >= 0:
-                at = places[i] * width
-                order = next_sort_key(rows, at, width, ticks[i], orders[i])
-                insert_history_event(rows, at, width, ticks[i], order, bits[i])
-                insert_history_event(recorded, at, width, ticks[i], order, bits[i])
+                row_at = places[i] * width
+                order = next_sort_key(rows, row_at, width, ticks[i], orders[i])
+                insert_history_event(rows, row_at, width, ticks[i], order, bits[i])
+                insert_history_event(recorded, row_at, width, ticks[i], order, bits[i])

@@ -20,19 +20,22 @@ _ZERO = np.float32(0)
 def sum_field_vectors(shares: F32, places: I64, width: Int, out: F32) -> None:
     """Sum the vectors of each example's fields: out[i] += shares[places[f, i]] for every field f.
 
-    shares: float32[u, width]. places: int64[fields, n]. out: float32[n, width].
+    shares: float32[u, width].
+    places: int64[fields, n].
+    out: float32[n, width].
     """
     n = out.shape[0] // width
     for i in range(n):
-        for at in range(i, places.shape[0], n):
-            add_scaled(out, i * width, _ONE, shares, load(places, at) * width, width)
+        for cell in range(i, places.shape[0], n):
+            add_scaled(out, i * width, _ONE, shares, load(places, cell) * width, width)
 
 
 @kernel
 def sum_field_vectors_gradient(given: F32, places: I64, width: Int, sums: F32) -> None:
     """Backpropagate through sum_field_vectors(): sums[r] = the sum of given[i] wherever places[f, i] == r.
 
-    given: float32[n, width]. sums: float32[u, width].
+    given: float32[n, width].
+    sums: float32[u, width].
     """
     n = given.shape[0] // width
     for i in range(sums.shape[0]):

@@ -35,29 +35,46 @@ def sparse_backward(
 ) -> None:
     """Set dx = dout @ weight, and add dout.T @ x to `dweight`.
 
-    x, dx: float32[n, k], with k a multiple of WIDE. dout: float32[n, m]. weight, dweight: float32[m, k].
-    counts: int64[m], all zero. scales, lines: Scratch space for m * (BLOCK + 1) values.
+    x, dx: float32[n, k], with k a multiple of WIDE.
+    dout: float32[n, m].
+    weight, dweight: float32[m, k].
+    counts: int64[m], all zero.
+    scales, lines: Scratch space for m * (BLOCK + 1) values.
+
+    Each nonzero dout[i, j] adds a multiple of weight[j] to dx[i], and a multiple of x[i] to dweight[j]. `scales`
+    and `lines` list these multiples and rows for _add_rows(). Unit j's list starts at j * BLOCK and has counts[j]
+    entries. The current example's list follows those of all units.
     """
     m = len(counts)
-    k, n, own = len(weight) // m, len(dout) // m, m * BLOCK
+    k = len(weight) // m
+    n = len(dout) // m
+    example_list = m * BLOCK
     tiles = k // WIDE
+
     for begin in range(0, n, BLOCK):
         for i in range(begin, min(begin + BLOCK, n)):
-            end = own
+            # Find the units whose gradient is not zero.
+            end = example_list
             for j in range(m):  # without a branch, which would be unpredictable
                 store(lines, end, j)
                 end += load(dout, i * m + j) != _ZERO
-            for at in range(own, end):
+
+            # Enter each gradient in the example's list and in its unit's list.
+            for at in range(example_list, end):
                 j = load(lines, at)
-                gradient, seen = load(dout, i * m + j), load(counts, j)
+                gradient = load(dout, i * m + j)
+                listed = load(counts, j)
                 store(scales, at, gradient)
                 store(lines, at, j * tiles)
-                store(scales, j * BLOCK + seen, gradient)
-                store(lines, j * BLOCK + seen, i * tiles)
-                store(counts, j, seen + 1)
+                store(scales, j * BLOCK + listed, gradient)
+                store(lines, j * BLOCK + listed, i * tiles)
+                store(counts, j, listed + 1)
+
             for at in range(i * k, i * k + k):
                 store(dx, at, _ZERO)
-            _add_rows(dx, i, k, weight, scales, lines, own, end - own)
+            _add_rows(dx, i, k, weight, scales, lines, example_list, end - example_list)
+
+        # Apply and empty the units' lists.
         for j in range(m):
             _add_rows(dweight, j, k, x, scales, lines, j * BLOCK, load(counts, j))
             store(counts, j, 0)

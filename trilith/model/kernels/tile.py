@@ -67,58 +67,70 @@ def make_tile(rows: int, columns: int, panels: int = 1) -> Any:
 
 
 def _make_codegen(rows: int, columns: int, panels: int) -> Any:
-    lanes = ir.VectorType(ir.FloatType(), columns)
-    many = ir.IntType(64)
+    """Return the code generator of a tile. It unrolls the Python loops, and emits only the loop over `depth`."""
+    vector_type = ir.VectorType(ir.FloatType(), columns)
+    int64 = ir.IntType(64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         x, x_at, x_width, lines, lines_at, depth, panel, panel_at, panel_size = args[:9]
         start, start_at, out, out_at, out_width, floor = args[9:]
-        kinds = signature.args
+        arg_types = signature.args
 
         def vector_pointers(kind: Any, array: Any, at: Any, step: Any) -> list[Any]:
-            offsets = (builder.add(at, builder.mul(step, many(p))) for p in range(panels))
+            # Each panel has one pointer, to array[at + p * step].
+            offsets = (builder.add(at, builder.mul(step, int64(p))) for p in range(panels))
             return [
                 builder.bitcast(
-                    address_of(context, builder, kind, array, offset), lanes.as_pointer()
+                    address_of(context, builder, kind, array, offset), vector_type.as_pointer()
                 )
                 for offset in offsets
             ]
 
-        sums = [[cgutils.alloca_once(builder, lanes) for _ in range(panels)] for _ in range(rows)]
-        for p, pointer in enumerate(vector_pointers(kinds[9], start, start_at, many(columns))):
-            begin = builder.load(pointer, align=4)
+        # sums[i][p] accumulates row i of panel p. Every row begins at `start`.
+        sums = [
+            [cgutils.alloca_once(builder, vector_type) for _ in range(panels)] for _ in range(rows)
+        ]
+        for p, pointer in enumerate(vector_pointers(arg_types[9], start, start_at, int64(columns))):
+            initial = builder.load(pointer, align=4)
             for row in sums:
-                builder.store(begin, row[p])
+                builder.store(initial, row[p])
+
         # A fused multiply-add, if the CPU supports it.
         muladd = cgutils.get_or_insert_function(
-            builder.module, ir.FunctionType(lanes, [lanes] * 3), f"llvm.fmuladd.v{columns}f32"
+            builder.module,
+            ir.FunctionType(vector_type, [vector_type] * 3),
+            f"llvm.fmuladd.v{columns}f32",
         )
+
+        # For each k, add x[i, k] times row lines[k] of panel p to sums[i][p].
         with cgutils.for_range(builder, depth) as loop:
             line = builder.load(
-                address_of(context, builder, kinds[3], lines, builder.add(lines_at, loop.index))
+                address_of(context, builder, arg_types[3], lines, builder.add(lines_at, loop.index))
             )
-            weights_at = builder.add(panel_at, builder.mul(line, many(columns)))
+            weights_at = builder.add(panel_at, builder.mul(line, int64(columns)))
             vectors = [
                 builder.load(pointer, align=4)
-                for pointer in vector_pointers(kinds[6], panel, weights_at, panel_size)
+                for pointer in vector_pointers(arg_types[6], panel, weights_at, panel_size)
             ]
             for i, row in enumerate(sums):
-                at = builder.add(x_at, builder.add(builder.mul(x_width, many(i)), loop.index))
-                factor = builder.load(address_of(context, builder, kinds[0], x, at))
+                at = builder.add(x_at, builder.add(builder.mul(x_width, int64(i)), loop.index))
+                factor = builder.load(address_of(context, builder, arg_types[0], x, at))
                 factor = splat(builder, factor, columns)
                 for total, weights in zip(row, vectors, strict=True):
                     builder.store(
                         builder.call(muladd, [factor, weights, builder.load(total)]), total
                     )
-        least = splat(builder, floor, columns)
+
+        # Store max(floor, sum). An ordered comparison is false for NaN, which is therefore kept.
+        floors = splat(builder, floor, columns)
         for i, row in enumerate(sums):
-            at = builder.add(out_at, builder.mul(out_width, many(i)))
+            at = builder.add(out_at, builder.mul(out_width, int64(i)))
             for total, pointer in zip(
-                row, vector_pointers(kinds[11], out, at, many(columns)), strict=True
+                row, vector_pointers(arg_types[11], out, at, int64(columns)), strict=True
             ):
-                found = builder.load(total)
-                found = builder.select(builder.fcmp_ordered("<", found, least), least, found)
-                builder.store(found, pointer, align=4)
+                result = builder.load(total)
+                result = builder.select(builder.fcmp_ordered("<", result, floors), floors, result)
+                builder.store(result, pointer, align=4)
         return context.get_dummy_value()
 
     return codegen

@@ -23,22 +23,26 @@ def _number_fids(
     fids: U64, table: I32, unique: U64, counts: U32, inverse: I64, u: np.int64
 ) -> np.int64:
     """Append the distinct IDs to the first u entries of `unique`, and return the new count."""
+    # Clear only enough of the table for a load factor of 1/4. A cell holds an index of `unique`.
     bits = 1
     while 1 << bits < min(4 * len(fids), len(table)):
         bits += 1
-    mask, shift = (1 << bits) - 1, np.uint64(64 - bits)
+    mask = (1 << bits) - 1
+    shift = np.uint64(64 - bits)
     for i in range(mask + 1):
         store(table, i, _EMPTY)
+
     for i in range(len(fids)):
         fid = load(fids, i)
-        at = np.int64((fid * _GOLDEN) >> shift)
-        number = np.int64(load(table, at))
+        cell = np.int64((fid * _GOLDEN) >> shift)
+        number = np.int64(load(table, cell))
         while number != _EMPTY and load(unique, number) != fid:
-            at = (at + 1) & mask
-            number = np.int64(load(table, at))
+            cell = (cell + 1) & mask
+            number = np.int64(load(table, cell))
+
         if number == _EMPTY:
             number = u
-            store(table, at, np.int32(u))
+            store(table, cell, np.int32(u))
             store(unique, u, fid)
             store(counts, u, np.uint32(1))
             u += 1
@@ -53,14 +57,15 @@ def _are_slots_contiguous(fids: U64, seen: I32) -> bool:
     """Return whether the IDs of each slot follow one another. `seen` is scratch, with 16 slots in each of 4,096 words."""
     for word in range(4_096):
         store(seen, word, np.int32(0))
-    last = np.int64(-1)
+
+    previous_slot = np.int64(-1)
     for i in range(len(fids)):
         slot = np.int64(load(fids, i) >> _SLOT_SHIFT)
-        if slot != last:
+        if slot != previous_slot:
             if seen[slot >> 4] & 1 << (slot & 15):
                 return False
             seen[slot >> 4] |= 1 << (slot & 15)
-            last = slot
+            previous_slot = slot
     return True
 
 
@@ -68,13 +73,17 @@ def _are_slots_contiguous(fids: U64, seen: I32) -> bool:
 def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
     """Number the distinct feature IDs in order of first occurrence, and return their count u.
 
-    fids: uint64[m]. table: int32[power of two >= 2 m], scratch. unique: uint64[>= m], counts: uint32[>= m];
-        their first u entries are set. inverse: int64[m], such that unique[inverse[i]] == fids[i].
+    fids: uint64[m].
+    table: int32[power of two >= 2 m], scratch.
+    unique: uint64[>= m], counts: uint32[>= m]; their first u entries are set.
+    inverse: int64[m], such that unique[inverse[i]] == fids[i].
     """
     # Groups of whole slots share no ID, and the hash table of one group fits in the cache.
     has_groups = len(fids) > 4 * _GROUP_FIDS and _are_slots_contiguous(fids, table)
-    u, begin = np.int64(0), 0
+    u = np.int64(0)
+    begin = 0
     while begin < len(fids):
+        # A group has at least _GROUP_FIDS IDs, if that many remain, and extends to the end of its last slot.
         end = min(begin + _GROUP_FIDS, len(fids)) if has_groups else len(fids)
         while end < len(fids) and (load(fids, end) ^ load(fids, end - 1)) >> _SLOT_SHIFT == 0:
             end += 1

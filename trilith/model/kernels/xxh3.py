@@ -93,6 +93,8 @@ def _hash_17_to_240_bytes(text: U8, begin: int, end: int) -> np.uint64:
             h += _mix_16_bytes(text, begin + 16 * i, 32 * i)
             h += _mix_16_bytes(text, end - 16 * (i + 1), 32 * i + 16)
         return _avalanche(h)
+
+    # This is XXH3_len_129to240_64b. The specification sets the offsets 3 and 136 - 17 into the secret.
     for i in range(8):
         h += _mix_16_bytes(text, begin + 16 * i, 16 * i)
     h = _avalanche(h)
@@ -108,13 +110,15 @@ def xxh3_of_text(text: U8, begin: int, end: int) -> np.uint64:
     n = end - begin
     if n > 16:
         return _hash_17_to_240_bytes(text, begin, end)
+
     if n > 8:
         low = load_bytes(text, begin) ^ _FLIP_16_LOW
         high = load_bytes(text, end - 8) ^ _FLIP_16_HIGH
-        swapped = np.uint64(0)
+        byte_swapped = np.uint64(0)
         for i in range(8):
-            swapped |= ((low >> np.uint64(8 * i)) & np.uint64(0xFF)) << np.uint64(56 - 8 * i)
-        return _avalanche(np.uint64(n) + swapped + high + folded_product(low, high))
+            byte_swapped |= ((low >> np.uint64(8 * i)) & np.uint64(0xFF)) << np.uint64(56 - 8 * i)
+        return _avalanche(np.uint64(n) + byte_swapped + high + folded_product(low, high))
+
     if n > 3:
         first = np.uint64(0)
         last = np.uint64(0)
@@ -122,6 +126,8 @@ def xxh3_of_text(text: U8, begin: int, end: int) -> np.uint64:
             first |= np.uint64(text[begin + i]) << np.uint64(8 * i)
             last |= np.uint64(text[end - 4 + i]) << np.uint64(8 * i)
         return _hash_4_to_8_bytes(last | (first << np.uint64(32)), np.uint64(n))
+
+    # One to three bytes are combined with their length, and mixed by the avalanche of XXH64.
     h = (
         (np.uint64(text[begin]) << np.uint64(16))
         | (np.uint64(text[begin + (n >> 1)]) << np.uint64(24))

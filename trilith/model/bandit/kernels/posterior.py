@@ -34,6 +34,10 @@ _LARGEST_CORRECTED = 5.0
 BLOCK_ROWS = 3
 _MEAN, _VARIANCE, _RATIO = range(BLOCK_ROWS)
 
+# The columns of a weight's row, and those of `slopes`.
+_INFORMATION, _PRECISION = range(2)
+_DERIVATIVE, _FISHER = range(2)
+
 
 class Terms(NamedTuple):
     """The blocks of n examples. Example i has the entries from offsets[f * n + i] on in field f.
@@ -69,16 +73,23 @@ def _dot(left: F32, right: F32) -> float:
 def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work: F64) -> None:
     """Write the posterior of head i to solved[slots[i]], unless the slot's tag shows that it is there already.
 
-    priors: float32[u, d]. tags: float32[slots, 3 d], initially zero. work: float64[d + 1, d + 1], scratch.
+    priors: float32[u, d].
+    tags: float32[slots, 3 d], initially zero.
+    work: float64[d + 1, d + 1], scratch.
     """
     d = priors.shape[1]
     for head in range(len(rows)):
-        row, prior, tag, changes = rows[head], priors[head], tags[slots[head]], 0
+        row = rows[head]
+        prior = priors[head]
+        tag = tags[slots[head]]
+        changes = 0
+
         # Every example changes the information or the precision matrix's first row.
         for i in range(3 * d):
             word = row[i] if i < 2 * d else prior[i - 2 * d]
             changes += int(word != tag[i])
             tag[i] = word
+
         # A row that expired between a pull and its push can be indefinite, until more evidence arrives.
         for attempt in range(_ATTEMPTS if changes else 0):
             if _invert_precision(row, prior, 4.0**attempt, solved[slots[head]], work):
@@ -87,8 +98,13 @@ def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work
 
 @inlined
 def _invert_precision(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
-    """Invert the precision matrix by Gauss-Jordan elimination, and return whether it is positive definite."""
+    """Invert the precision matrix by Gauss-Jordan elimination, and return whether it is positive definite.
+
+    The matrix is the row's evidence plus `ridge` times the diagonal prior. `out` receives the solved head.
+    """
     is_definite = True
+
+    # Unpack the row into the augmented matrix [precision | information].
     d = at = len(prior)
     for i in range(d):
         for j in range(i, d):
@@ -96,16 +112,20 @@ def _invert_precision(row: F32, prior: F32, ridge: float, out: F32, work: F64) -
             at += 1
         work[i, i] += ridge * prior[i]
         work[i, d] = row[i]
-    scaled = work[d]
+
+    # Eliminate in place, which leaves [covariance | mean]. With valid evidence, a pivot is at least its
+    # prior.
+    pivot_row = work[d]
     for k in range(d):
         is_definite &= work[k, k] > ridge * prior[k] / 2
         inverse, work[k, k] = 1 / work[k, k], 1.0
         for j in range(d + 1):
-            scaled[j] = work[k, j] = work[k, j] * inverse
+            pivot_row[j] = work[k, j] = work[k, j] * inverse
         for i in range(d):
             if i != k and work[i, k]:
                 factor, work[i, k] = work[i, k], 0.0
-                _add_scaled(work[i], -factor, scaled)
+                _add_scaled(work[i], -factor, pivot_row)
+
     for i in range(d):
         out[0, i] = work[i, d]
         for j in range(d):
@@ -129,31 +149,45 @@ def _load_example(
     Returns the number of blocks, and the logit's mean, variance and own variance.
     """
     n, d = contexts.shape
-    context, count, own = contexts[example], 0, 0.0
+    context = contexts[example]
+    count = 0
+    own_variance = 0.0
+
+    # A head's input is x = value * context. It adds mean . x to the logit, with variance x . covariance . x.
     for f in range(len(heads.own)):
         for at in range(heads.offsets[f * n + example], heads.offsets[f * n + example + 1]):
-            head, value, gain = solved[heads.rows[at]], heads.values[at], gains[count]
+            head = solved[heads.rows[at]]
+            value = heads.values[at]
+            gain = gains[count]
             for i in range(d):
                 gain[i] = 0
             for i in range(d):
                 _add_scaled(gain, value * context[i], head[1 + i])
             blocks[_MEAN, count] = value * _dot(head[0], context)
             blocks[_VARIANCE, count] = max(value * _dot(gain, context), 0.0)
-            own += heads.own[f] * blocks[_VARIANCE, count]
+            own_variance += heads.own[f] * blocks[_VARIANCE, count]
             count += 1
+
+    # A weight has variance 1 / (prior + precision), and its mean is that variance times its information.
     for f in range(len(weights.own)):
         for at in range(weights.offsets[f * n + example], weights.offsets[f * n + example + 1]):
-            row, value = weights.rows[at], weights.values[at]
-            spread = value / (weights.priors[f] + max(sums[row, 1], 0.0))
-            blocks[_MEAN, count], blocks[_VARIANCE, count] = spread * sums[row, 0], spread * value
-            own += weights.own[f] * blocks[_VARIANCE, count]
+            row = weights.rows[at]
+            value = weights.values[at]
+            weight_gain = value / (weights.priors[f] + max(sums[row, _PRECISION], 0.0))
+            blocks[_MEAN, count], blocks[_VARIANCE, count] = (
+                weight_gain * sums[row, _INFORMATION],
+                weight_gain * value,
+            )
+            own_variance += weights.own[f] * blocks[_VARIANCE, count]
             count += 1
+
+    # The blocks are independent, so their variances add up.
     mean = variance = 0.0
     for k in range(count):
         mean += blocks[_MEAN, k]
         variance += blocks[_VARIANCE, k]
         blocks[_RATIO, k] = 1.0
-    return count, mean, variance, own
+    return count, mean, variance, own_variance
 
 
 @with_signature(matrices="sums contexts blocks gains out", cubes="solved")
@@ -170,16 +204,17 @@ def predict(
 ) -> None:
     """Fill `out` (float64[3, n]) with the predictions' log odds, and their total and own standard deviations.
 
-    sums: The rows of the weights. contexts: float32[n, d].
+    sums: The rows of the weights.
+    contexts: float32[n, d].
     Scratch: blocks, float64[BLOCK_ROWS, most blocks per example]; gains, float32[most heads per example, d].
     """
     for i in range(len(contexts)):
-        _, mean, variance, own = _load_example(
+        _, mean, variance, own_variance = _load_example(
             i, weights, sums, heads, solved, contexts, blocks, gains
         )
         shrink = 1 / math.sqrt(1 + _PROBIT * variance)
         out[0, i] = shrink * mean
-        out[1, i], out[2, i] = shrink * math.sqrt(variance), shrink * math.sqrt(own)
+        out[1, i], out[2, i] = shrink * math.sqrt(variance), shrink * math.sqrt(own_variance)
 
 
 @inlined
@@ -195,17 +230,19 @@ def _undo_negative(mean: float, variance: float, blocks: F64, count: int) -> tup
     """Return the mean and variance that a negative label would turn into the given ones.
 
     Sets each block's _RATIO to its variance before that label, divided by its current variance.
+    A label turns a block's variance v into v * (1 - curvature * v), and a negative one lowers the mean by
+    variance * shrink * chance. Both depend on the earlier state, so this iterates to a fixed point.
     """
-    before = mean
+    earlier_mean = mean
     chance, curvature = _shrunk_prediction(mean, variance)[1:]
     for _ in range(_ROUNDS):
         variance = 0.0
         for k in range(count):
             blocks[_RATIO, k] = 1 / (1 - curvature * blocks[_VARIANCE, k] * blocks[_RATIO, k])
             variance += blocks[_VARIANCE, k] * blocks[_RATIO, k]
-        before = mean + variance * chance / math.sqrt(1 + _PROBIT * variance)
-        chance, curvature = _shrunk_prediction(before, variance)[1:]
-    return before, variance
+        earlier_mean = mean + variance * chance / math.sqrt(1 + _PROBIT * variance)
+        chance, curvature = _shrunk_prediction(earlier_mean, variance)[1:]
+    return earlier_mean, variance
 
 
 @with_signature(matrices="sums contexts blocks gains added slopes", cubes="solved")
@@ -231,59 +268,99 @@ def train_examples(
     edges: The bounds of the parts of a head. The weights of a part have one prior variance.
     slopes: float64[priors, 2], for the fields of the weights and then for the parts of each field of heads.
         Accumulates the log likelihood's derivative and Fisher information for the variance's logarithm.
+
+    For a block with input x and gain = covariance @ x, whose term of the logit has mean m and variance v:
+
+        mean        += error * gain
+        covariance  -= curvature * outer(gain, gain)
+        information += x * (error + curvature * m) / (1 - curvature * v)
+        precision   += outer(x, x) * curvature / (1 - curvature * v)
+
+    The last two lines are the first two in natural parameters (Sherman-Morrison). A block's `sensitivity` is the
+    derivative of the logit by the logarithm of its prior variance.
     """
     n, d = contexts.shape
-    for e in range(n):
-        if importance[e] <= 0:
+    for example in range(n):
+        if importance[example] <= 0:
             continue
         count, mean, variance, _ = _load_example(
-            e, weights, sums, heads, solved, contexts, blocks, gains
+            example, weights, sums, heads, solved, contexts, blocks, gains
         )
-        corrects = has_fake_negatives and labels[e] > 0
-        if corrects:
+
+        # With fake negatives, a positive replaces a negative label that was trained on earlier.
+        is_correction = has_fake_negatives and labels[example] > 0
+        if is_correction:
             mean, variance = _undo_negative(mean, variance, blocks, count)
+
+        # `error` is the log likelihood's derivative by the logit's mean. `by_variance` converts a change of
+        # the variance into the change of the mean that has the same effect.
         shrink, chance, curvature = _shrunk_prediction(mean, variance)
-        error, limit = shrink * (labels[e] - chance), _LARGEST_LOGIT / shrink
+        error = shrink * (labels[example] - chance)
+        limit = _LARGEST_LOGIT / shrink
         by_variance = -0.5 * _PROBIT * shrink * shrink * mean
-        if corrects:
+        if is_correction:
             # Both labels have the same curvature, so only the difference of their errors remains.
-            error, curvature = shrink, 0.0
+            error = shrink
+            curvature = 0.0
             limit = _LARGEST_CORRECTED / shrink + variance * shrink * chance
             by_variance += shrink * chance
-        power = min(importance[e], _MOST_PRECISION / max(curvature, 1e-6))
+
+        # Apply the sample weight, with the diminishing effect of repeating the example.
+        power = min(importance[example], _MOST_PRECISION / max(curvature, 1e-6))
         power /= 1 + (power - 1) * curvature * variance
-        room = max(limit - (mean if error > 0 else -mean), 0.0) / variance
-        error, curvature = min(max(power * error, -room), room), power * curvature
-        context, k = contexts[e], 0
+
+        # The logit moves by error * variance, which must not take it beyond the limit.
+        largest_error = max(limit - (mean if error > 0 else -mean), 0.0) / variance
+        error = min(max(power * error, -largest_error), largest_error)
+        curvature = power * curvature
+
+        # Update the heads. k counts the blocks in the order of _load_example().
+        context = contexts[example]
+        k = 0
         for f in range(len(heads.own)):
-            for at in range(heads.offsets[f * n + e], heads.offsets[f * n + e + 1]):
-                head, row, gain = solved[heads.rows[at]], added[heads.rows[at]], gains[k]
-                step, ratio, value = error * blocks[_RATIO, k], blocks[_RATIO, k], heads.values[at]
+            for at in range(heads.offsets[f * n + example], heads.offsets[f * n + example + 1]):
+                head = solved[heads.rows[at]]
+                row = added[heads.rows[at]]
+                gain = gains[k]
+                step = error * blocks[_RATIO, k]
+                ratio = blocks[_RATIO, k]
+                value = heads.values[at]
+
                 for part in range(len(edges) - 1):
-                    moved, slope = 0.0, slopes[len(weights.own) + f * (len(edges) - 1) + part]
+                    sensitivity = 0.0
+                    slope = slopes[len(weights.own) + f * (len(edges) - 1) + part]
                     for i in range(edges[part], edges[part + 1]):
                         share = heads.priors[f * d + i] * gain[i]
-                        moved += share * (head[0, i] + by_variance * ratio * gain[i])
-                    slope[0] += step * moved
-                    slope[1] += curvature * moved * moved
-                scale, begin = value / (1 - curvature * blocks[_VARIANCE, k]), d
+                        sensitivity += share * (head[0, i] + by_variance * ratio * gain[i])
+                    slope[_DERIVATIVE] += step * sensitivity
+                    slope[_FISHER] += curvature * sensitivity * sensitivity
+
+                scale = value / (1 - curvature * blocks[_VARIANCE, k])
+                triangle_at = d
                 _add_scaled(head[0], np.float32(step), gain)
                 _add_scaled(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
                 for i in range(d):
                     _add_scaled(head[1 + i], np.float32(-curvature * gain[i]), gain)
                     factor = np.float32(scale * value * curvature * context[i])
-                    _add_scaled(row[begin:], factor, context[i:])
-                    begin += d - i
+                    _add_scaled(row[triangle_at:], factor, context[i:])
+                    triangle_at += d - i
                 k += 1
+
+        # Update the single weights, which need only the natural parameters.
         for f in range(len(weights.own)):
-            for at in range(weights.offsets[f * n + e], weights.offsets[f * n + e + 1]):
-                own, value, prior = sums[weights.rows[at]], weights.values[at], weights.priors[f]
-                step, ratio = error * blocks[_RATIO, k], blocks[_RATIO, k]
-                moved = blocks[_MEAN, k] + by_variance * ratio * blocks[_VARIANCE, k]
-                moved *= prior / (prior + max(own[1], 0.0))
-                slopes[f, 0] += step * moved
-                slopes[f, 1] += curvature * moved * moved
+            for at in range(weights.offsets[f * n + example], weights.offsets[f * n + example + 1]):
+                evidence = sums[weights.rows[at]]
+                value = weights.values[at]
+                prior = weights.priors[f]
+                step = error * blocks[_RATIO, k]
+                ratio = blocks[_RATIO, k]
+
+                sensitivity = blocks[_MEAN, k] + by_variance * ratio * blocks[_VARIANCE, k]
+                sensitivity *= prior / (prior + max(evidence[_PRECISION], 0.0))
+                slopes[f, _DERIVATIVE] += step * sensitivity
+                slopes[f, _FISHER] += curvature * sensitivity * sensitivity
+
                 scale = value / (1 - curvature * blocks[_VARIANCE, k])
-                own[0] += scale * (step + curvature * blocks[_MEAN, k])
-                own[1] += scale * value * curvature
+                evidence[_INFORMATION] += scale * (step + curvature * blocks[_MEAN, k])
+                evidence[_PRECISION] += scale * value * curvature
                 k += 1

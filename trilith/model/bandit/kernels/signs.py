@@ -22,10 +22,14 @@ def add_projections(fids: U64, offsets: I64, mask: np.uint64, missing: np.uint64
     for cell in range(len(offsets) - 1):
         row = out[cell % n]
         for at in range(offsets[cell], offsets[cell + 1]):
-            bits, step = fids[at], np.float32(1 / math.sqrt(offsets[cell + 1] - offsets[cell]))
+            bits = fids[at]
+            magnitude = np.float32(1 / math.sqrt(offsets[cell + 1] - offsets[cell]))
             if (bits & mask) == missing or (bits & mask) == mask:
                 continue
+
+            # Each round of hashing gives the signs of 64 more dimensions.
             for begin in range(0, size, 64):
-                bits, part = mix64(bits), row[begin : begin + 64]
+                bits = mix64(bits)
+                part = row[begin : begin + 64]
                 for i in range(len(part)):
-                    part[i] += step if (bits >> np.uint64(i)) & np.uint64(1) else -step
+                    part[i] += magnitude if (bits >> np.uint64(i)) & np.uint64(1) else -magnitude

@@ -18,8 +18,14 @@ BLOCK = 256
 
 @inlined
 def _pack_row(out: F32, to: Int, matrix: F32, at: Int, k: Int) -> None:
-    """Pack k consecutive values into ceil(k / 2) words. If k is odd, the last word has only one value."""
-    depth, pairs = (k + 1) // 2, k // 2
+    """Pack k consecutive values into ceil(k / 2) words. If k is odd, the last word has only one value.
+
+    Word d pairs the values d and d + depth.
+    """
+    depth = (k + 1) // 2
+    pairs = k // 2
+
+    # Write the last words without partners. The loop then overwrites all words that have one.
     pack_pairs(out, to + depth - LANES, matrix, at + depth - LANES, 0)
     for begin in range(0, pairs, LANES):
         d = min(begin, pairs - LANES)
@@ -31,11 +37,13 @@ def _pack_panels(panels: F32, pitch: Int, matrix: F32, rows: Int, width: Int) ->
     """Pack a [rows, width] matrix, whose rows are summed, into panels that are `pitch` words apart."""
     depth = (rows + 1) // 2
     for d in range(depth):
-        apart = depth * width if d + depth < rows else 0
+        # Row d is paired with row d + depth, or with zeros if there is no such row.
+        partner_offset = depth * width if d + depth < rows else 0
         for j in range(0, width, COLUMNS):
-            to, at = j // COLUMNS * pitch + d * COLUMNS, d * width + min(j, width - COLUMNS)
+            panel_at = j // COLUMNS * pitch + d * COLUMNS
+            matrix_at = d * width + min(j, width - COLUMNS)
             for lane in range(0, COLUMNS, LANES):
-                pack_pairs(panels, to + lane, matrix, at + lane, apart)
+                pack_pairs(panels, panel_at + lane, matrix, matrix_at + lane, partner_offset)
 
 
 @kernel
@@ -45,9 +53,15 @@ def multiply(
     """Set the first m columns of `out` ([n, >= m]) to x @ weight, for x [n, k] and weight [k, m] or else [m, k].
 
     Scratch, for depth = ceil(k / 2): left, [ROWS, depth]; panels, [ceil(m / COLUMNS), depth, COLUMNS].
+    transposes: Whether `weight` is [m, k].
+    native: Whether to use the CPU's instruction instead of emulating it.
     """
-    n, m, depth = len(x) // k, len(weight) // k, (k + 1) // 2
+    n = len(x) // k
+    m = len(weight) // k
+    depth = (k + 1) // 2
     width = len(out) // n
+
+    # Pack the weights once. If they are transposed, each of their rows becomes a column of a panel.
     if transposes:
         for j in range(0, m, COLUMNS):
             for column in range(COLUMNS):
@@ -56,6 +70,8 @@ def multiply(
                     store(panels, j * depth + d * COLUMNS + column, load(left, d))
     else:
         _pack_panels(panels, depth * COLUMNS, weight, k, m)
+
+    # Pack ROWS rows of x at a time, and multiply them with each panel.
     for begin in range(0, n, ROWS):
         i = min(begin, n - ROWS)
         for row in range(ROWS):
@@ -73,18 +89,35 @@ def sum_outer_products(
 
     Scratch: left and panels, [ceil(k / COLUMNS) and ceil(m / COLUMNS), BLOCK // 2 + 1, COLUMNS]; spare, [k, m].
     """
-    k, m = len(x) // n, len(y) // n
+    k = len(x) // n
+    m = len(y) // n
     for begin in range(0, n, BLOCK):
         # Overlapping tiles would add twice in place, so the sums alternate between two arrays and end in `out`.
         old, new = (out, spare) if (n - 1 - begin) // BLOCK % 2 else (spare, out)
+
         rows = min(BLOCK, n - begin)
         depth = (rows + 1) // 2
         pitch = (depth + 1) * COLUMNS  # the spare line puts the panels into different cache sets
         _pack_panels(left, pitch, x[begin * k :], rows, k)
         _pack_panels(panels, pitch, y[begin * m :], rows, m)
+
+        # A tile multiplies ROWS columns of x with a panel of y. It adds to `old`, unless `begin` is 0.
         for first in range(0, k, ROWS):
-            i, panel = min(first, k - ROWS), first // COLUMNS
-            lines = left[panel * pitch + i - min(panel * COLUMNS, k - COLUMNS) :]
+            i = min(first, k - ROWS)
+            panel = first // COLUMNS
+            x_columns = left[panel * pitch + i - min(panel * COLUMNS, k - COLUMNS) :]
             for j in range(0, m, COLUMNS):
-                at, right = i * m + min(j, m - COLUMNS), panels[j // COLUMNS * pitch :]
-                multiply_tile(native, lines, 1, COLUMNS, right, depth, old[at:], new[at:], m, begin)
+                tile_at = i * m + min(j, m - COLUMNS)
+                y_panel = panels[j // COLUMNS * pitch :]
+                multiply_tile(
+                    native,
+                    x_columns,
+                    1,
+                    COLUMNS,
+                    y_panel,
+                    depth,
+                    old[tile_at:],
+                    new[tile_at:],
+                    m,
+                    begin,
+                )

@@ -23,6 +23,7 @@ ROWS, COLUMNS = 8, 32
 LANES = 16
 _INT, _FLOAT = ir.IntType(64), ir.FloatType()
 _FLOATS, _WORDS = ir.VectorType(_FLOAT, LANES), ir.VectorType(ir.IntType(32), LANES)
+# Bit masks of a float32, as signed integers. Its high half is a bfloat16.
 _SIGN, _EXPONENT, _HIGH_HALF = -(1 << 31), 0x7F80_0000, -(1 << 16)
 # Some LLVM versions have a separate feature for 512-bit vectors.
 _FEATURES = "+avx512f,+avx512bw,+avx512bf16" + ",+evex512" * (18 <= llvm.llvm_version_info[0] <= 21)
@@ -30,30 +31,36 @@ _FEATURES = "+avx512f,+avx512bw,+avx512bf16" + ",+evex512" * (18 <= llvm.llvm_ve
 
 def _native_dot(builder: Any, sums: Any, left: Any, right: Any) -> Any:
     # Every LLVM version accepts integer operands. Only newer ones have bfloat operands too.
-    kind = ir.FunctionType(_FLOATS, [_FLOATS, _WORDS, _WORDS])
-    dot = cgutils.get_or_insert_function(builder.module, kind, "llvm.x86.avx512bf16.dpbf16ps.512")
+    function_type = ir.FunctionType(_FLOATS, [_FLOATS, _WORDS, _WORDS])
+    dot = cgutils.get_or_insert_function(
+        builder.module, function_type, "llvm.x86.avx512bf16.dpbf16ps.512"
+    )
     return builder.call(dot, [sums, left, right])
 
 
 def _emulated_dot(builder: Any, sums: Any, left: Any, right: Any) -> Any:
     """Add the products of the high halves, and then those of the low halves. Subnormal numbers become zero."""
-    kind = ir.FunctionType(_FLOATS, [_FLOATS] * 3)
-    fma = cgutils.get_or_insert_function(builder.module, kind, f"llvm.fma.v{LANES}f32")
+    function_type = ir.FunctionType(_FLOATS, [_FLOATS] * 3)
+    fma = cgutils.get_or_insert_function(builder.module, function_type, f"llvm.fma.v{LANES}f32")
 
     def flush_subnormals(words: Any) -> Any:
         is_tiny = builder.icmp_unsigned("==", builder.and_(words, _WORDS(_EXPONENT)), _WORDS(0))
         zero = builder.and_(words, _WORDS(_SIGN))
         return builder.bitcast(builder.select(is_tiny, zero, words), _FLOATS)
 
-    for half, operand in ((builder.and_, _HIGH_HALF), (builder.shl, 16)):
-        factors = [flush_subnormals(half(words, _WORDS(operand))) for words in (left, right)]
+    # Masking turns a word's high half into a float32, and shifting does so for its low half.
+    for extract_half, operand in ((builder.and_, _HIGH_HALF), (builder.shl, 16)):
+        factors = [
+            flush_subnormals(extract_half(words, _WORDS(operand))) for words in (left, right)
+        ]
         sums = flush_subnormals(builder.bitcast(builder.call(fma, [*factors, sums]), _WORDS))
     return sums
 
 
 def tile_function(module: Any, *, is_native: bool) -> Any:
     """Return the LLVM function of a tile in `module`. Its arguments are those of multiply_tile(), as pointers."""
-    pointer, dot = _FLOAT.as_pointer(), _native_dot if is_native else _emulated_dot
+    pointer = _FLOAT.as_pointer()
+    dot = _native_dot if is_native else _emulated_dot
     arguments = [pointer, _INT, _INT, pointer, _INT, pointer, pointer, _INT, _INT]
     kind = ir.FunctionType(ir.VoidType(), arguments)
     function = cgutils.get_or_insert_function(module, kind, f"tile{dot.__name__}")
@@ -66,6 +73,7 @@ def tile_function(module: Any, *, is_native: bool) -> Any:
 
 
 def _define_tile(function: Any, dot: Callable[..., Any]) -> None:
+    """Emit the body of a tile's function. The Python loops are unrolled, and only the loop over `depth` remains."""
     left, row_step, depth_step, panel, depth, start, out, width, adds = function.args
     builder = ir.IRBuilder(function.append_basic_block())
 
@@ -73,6 +81,7 @@ def _define_tile(function: Any, dot: Callable[..., Any]) -> None:
         at = builder.add(builder.mul(row, width), _INT(column))
         return builder.bitcast(builder.gep(matrix, [at]), _FLOATS.as_pointer())
 
+    # Each accumulator holds LANES columns of one row. It begins at zero, or at `start`.
     cells = [(i, j) for i in range(ROWS) for j in range(0, COLUMNS, LANES)]
     sums = {cell: cgutils.alloca_once_value(builder, _FLOATS(0.0)) for cell in cells}
     with builder.if_then(cgutils.is_true(builder, adds)):
@@ -80,13 +89,18 @@ def _define_tile(function: Any, dot: Callable[..., Any]) -> None:
             builder.store(
                 builder.load(vector_pointer(start, _INT(i), width, j), align=4), sums[i, j]
             )
+
     with cgutils.for_range(builder, depth) as loop:
         line = builder.gep(left, [builder.mul(loop.index, depth_step)])
         for i, j in cells:
-            pair = builder.load(builder.gep(line, [builder.mul(_INT(i), row_step)]))
-            pairs = builder.load(vector_pointer(panel, loop.index, _INT(COLUMNS), j), align=4)
-            words = [builder.bitcast(own, _WORDS) for own in (splat(builder, pair, LANES), pairs)]
+            left_pair = builder.load(builder.gep(line, [builder.mul(_INT(i), row_step)]))
+            panel_pairs = builder.load(vector_pointer(panel, loop.index, _INT(COLUMNS), j), align=4)
+            words = [
+                builder.bitcast(operand, _WORDS)
+                for operand in (splat(builder, left_pair, LANES), panel_pairs)
+            ]
             builder.store(dot(builder, builder.load(sums[i, j]), *words), sums[i, j])
+
     for i, j in cells:
         builder.store(builder.load(sums[i, j]), vector_pointer(out, _INT(i), width, j), align=4)
     builder.ret_void()
@@ -113,15 +127,19 @@ def multiply_tile(
     """
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        given = list(args)
-        for at in (1, 4, 6, 7):
-            given[at] = address_of(context, builder, signature.args[at], args[at], _INT(0))
+        operands = list(args)
+        for position in (1, 4, 6, 7):  # left, panel, start and out become pointers
+            operands[position] = address_of(
+                context, builder, signature.args[position], args[position], _INT(0)
+            )
+
+        # Branch on is_native at run time. On other architectures, both branches emulate the instruction.
         is_x86 = llvm.get_process_triple().startswith("x86_64")
         with builder.if_else(args[0]) as branches:
             for branch, has_instruction in zip(branches, (is_x86, False), strict=True):
                 with branch:
                     tile = tile_function(builder.module, is_native=has_instruction)
-                    builder.call(tile, given[1:])
+                    builder.call(tile, operands[1:])
         return context.get_dummy_value()
 
     size = types.int64
@@ -145,12 +163,15 @@ def pack_pairs(typingctx: Any, out: Any, to: Any, values: Any, at: Any, apart: A
             pointer = address_of(context, builder, signature.args[array], args[array], index)
             return builder.bitcast(pointer, _WORDS.as_pointer())
 
+        # `args` is (out, to, values, at, apart).
         low, high = (
             _round_to_bfloat16(builder, builder.load(vector_pointer(2, index), align=4))
             for index in (args[3], builder.add(args[3], args[4]))
         )
-        kept = builder.select(cgutils.is_true(builder, args[4]), _WORDS(_HIGH_HALF), _WORDS(0))
-        words = builder.or_(builder.lshr(low, _WORDS(16)), builder.and_(high, kept))
+        partner_mask = builder.select(
+            cgutils.is_true(builder, args[4]), _WORDS(_HIGH_HALF), _WORDS(0)
+        )
+        words = builder.or_(builder.lshr(low, _WORDS(16)), builder.and_(high, partner_mask))
         builder.store(words, vector_pointer(0, args[1]), align=4)
         return context.get_dummy_value()
 

@@ -14,9 +14,14 @@ from trilith.base.jit.decorators import inlined, kernel, out_of_line, with_signa
 from trilith.model.recommender.kernels.candidates import add_candidate, find_cell
 from trilith.ps.kernels.intrinsics import load, store
 
-# A value's tastes are its weights in three spans of a history, and its first place in that history.
+# The columns of `tastes`, which has a row for each attribute value in a user's history. The first three are the
+# value's weights in three spans: the last item (0), recent items and all items. The fourth is its newest position.
 RECENT, ALL, _PLACE, TASTES = 1, 2, 3, 4
 MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
+
+_SPANS = 3
+# A stored value is two words, which hold its low and its high 24 bits.
+_HALF_BITS = 24
 
 
 @inlined
@@ -32,19 +37,32 @@ def _hash_pair(first: Int, second: Int) -> Int:
 def decode_values(
     singles: U32, lists: U32, has_many: Bool, missing: Int, values: I64, offsets: I64
 ) -> None:
-    """Write sorted values, given m rows of @attributes or of @lists for each attribute."""
+    """Write sorted values, given m rows of @attributes or of @lists for each attribute.
+
+    A row of `singles` is [nonzero if set | value]. A row of `lists` has its length in word 1, and then its values.
+    has_many: Whether each attribute is a list.
+    """
     single_at = list_at = end = np.int64(0)
     m = (len(offsets) - 1) // len(has_many)
     for row in range(len(offsets) - 1):
         begin = end
         if has_many[row // m]:
-            words, first, count = lists, list_at + 2, np.int64(load(lists, list_at + 1))
+            words = lists
+            first = list_at + 2
+            count = np.int64(load(lists, list_at + 1))
             list_at += lists.shape[1]
         else:
-            words, first, count = singles, single_at + 1, np.int64(load(singles, single_at) > 0)
+            words = singles
+            first = single_at + 1
+            count = np.int64(load(singles, single_at) > 0)
             single_at += singles.shape[1]
-        for low in range(first, first + 2 * count, 2):
-            value, at = np.int64(load(words, low + 1)) << 24 | np.int64(load(words, low)), end
+
+        # Sort by insertion, and drop missing and repeated values.
+        for word_at in range(first, first + 2 * count, 2):
+            value = np.int64(load(words, word_at + 1)) << _HALF_BITS | np.int64(
+                load(words, word_at)
+            )
+            at = end
             while at > begin and load(values, at - 1) > value:
                 at -= 1
             if value != missing and (at == begin or load(values, at - 1) != value):
@@ -76,24 +94,32 @@ def _sum_tastes(
     r: Int,
     first: Int,
 ) -> None:
-    """Fill the hash table with request r's tastes for the attribute whose offsets begin at `first`."""
+    """Fill the hash table with request r's tastes for the attribute whose offsets begin at `first`.
+
+    Each history item adds its weight, divided by the root of its number of values, to each of its values.
+    `cells` is a hash set of the values (see find_cell()), and `tastes` has TASTES columns for each cell.
+    """
     for cell in range(len(cells)):
         store(cells, cell, 0)
+
     for age in range(history.shape[1]):
         entry = r * history.shape[1] + age
         place = load(history, entry)
         if place < 0:
             break
+
         begin, end = load(offsets, first + place), load(offsets, first + place + 1)
         for j in range(begin, end):
-            at = find_cell(cells, 0, len(cells), load(values, j))
-            for span in range(_PLACE):
-                before = load(tastes, TASTES * at + span) if load(cells, at) else 0.0
+            value_cell = find_cell(cells, 0, len(cells), load(values, j))
+            for span in range(_SPANS):
+                before = (
+                    load(tastes, TASTES * value_cell + span) if load(cells, value_cell) else 0.0
+                )
                 added = load(weights, span * history.size + entry) / math.sqrt(end - begin)
-                store(tastes, TASTES * at + span, before + added)
-            if load(cells, at) == 0:
-                store(cells, at, load(values, j) + 1)
-                store(tastes, TASTES * at + _PLACE, age)
+                store(tastes, TASTES * value_cell + span, before + added)
+            if load(cells, value_cell) == 0:
+                store(cells, value_cell, load(values, j) + 1)
+                store(tastes, TASTES * value_cell + _PLACE, age)
 
 
 @with_signature(matrices="history", cubes="weights liked")
@@ -111,7 +137,9 @@ def write_liked_lists(
 ) -> None:
     """Find the v values of each attribute that weigh most in each request's recent items.
 
-    history: int64[r, h], indices of items, padded with -1. weights: float32[3, r, h]. cells, tastes: Scratch.
+    history: int64[r, h], indices of items, padded with -1.
+    weights: float32[3, r, h].
+    cells, tastes: Scratch.
     liked: float32[r, attributes, v]. It receives the weights, and `lists` each value's two list identities, or -1.
     """
     requests, attributes, most = liked.shape
@@ -119,18 +147,25 @@ def write_liked_lists(
         a = row % attributes
         first = a * (len(offsets) - 1) // attributes
         _sum_tastes(values, offsets, history, weights, cells, tastes, row // attributes, first)
-        for to in range(row * most, (row + 1) * most):
-            best, top = np.int64(0), np.float32(-1)
-            for at in range(len(cells)):
-                if load(cells, at):
-                    weight = np.float32(load(tastes, TASTES * at + RECENT))
-                    if weight > top or (weight == top and load(cells, at) < load(cells, best)):
-                        best, top = np.int64(at), weight
+
+        # Repeatedly take the heaviest value out of the hash set. Ties go to the smaller value.
+        for out_at in range(row * most, (row + 1) * most):
+            best_cell = np.int64(0)
+            best_weight = np.float32(-1)
+            for cell in range(len(cells)):
+                if load(cells, cell):
+                    weight = np.float32(load(tastes, TASTES * cell + RECENT))
+                    if weight > best_weight or (
+                        weight == best_weight and load(cells, cell) < load(cells, best_cell)
+                    ):
+                        best_cell = np.int64(cell)
+                        best_weight = weight
+
             for side in range(2):
-                identity = _hash_pair(load(salts, a) + side, load(cells, best) - 1)
-                store(lists, 2 * to + side, identity if top >= 0 else -1)
-            store(liked, to, top)
-            store(cells, best, 0)
+                identity = _hash_pair(load(salts, a) + side, load(cells, best_cell) - 1)
+                store(lists, 2 * out_at + side, identity if best_weight >= 0 else -1)
+            store(liked, out_at, best_weight)
+            store(cells, best_cell, 0)
 
 
 @with_signature(matrices="history out means", cubes="weights")
@@ -152,32 +187,45 @@ def write_overlaps(
 ) -> None:
     """Compare n candidates, which are the items places[i], with the histories of write_liked_lists().
 
-    bounds: Where each request's candidates begin. out: float32[3 * attributes, n]. means: float32[3, n], zeros.
+    bounds: Where each request's candidates begin.
+    out: float32[3 * attributes, n].
+    means: float32[3, n], zeros.
     ages: Receives the first place in the history with which each candidate shares a value, or else the last place.
+
+    An overlap is the sum of the tastes for a candidate's values, divided by the root of their number. `out` gets
+    one for each attribute and span, and `means` their averages over the attributes.
     """
-    attributes, n = len(out) // _PLACE, len(places)
+    attributes = len(out) // _SPANS
+    n = len(places)
     for i in range(n):
         store(ages, i, history.shape[1] - 1)
+
     for row in range(len(history) * attributes):
-        r, a = row // attributes, row % attributes
+        r = row // attributes
+        a = row % attributes
         first = a * (len(offsets) - 1) // attributes
         _sum_tastes(values, offsets, history, weights, cells, tastes, r, first)
+
         first = a * (len(candidate_offsets) - 1) // attributes
         for i in range(load(bounds, r), load(bounds, r + 1)):
             begin = load(candidate_offsets, first + load(places, i))
             end = load(candidate_offsets, first + load(places, i) + 1)
             last = recent = lasting = np.float64(0)
             for j in range(begin, end):
-                at = find_cell(cells, 0, len(cells), load(candidate_values, j))
-                if load(cells, at):
-                    last += np.float32(load(tastes, TASTES * at))
-                    recent += np.float32(load(tastes, TASTES * at + RECENT))
-                    lasting += np.float32(load(tastes, TASTES * at + ALL))
-                    store(ages, i, min(load(ages, i), np.int64(load(tastes, TASTES * at + _PLACE))))
+                cell = find_cell(cells, 0, len(cells), load(candidate_values, j))
+                if load(cells, cell):
+                    last += np.float32(load(tastes, TASTES * cell))
+                    recent += np.float32(load(tastes, TASTES * cell + RECENT))
+                    lasting += np.float32(load(tastes, TASTES * cell + ALL))
+                    store(
+                        ages, i, min(load(ages, i), np.int64(load(tastes, TASTES * cell + _PLACE)))
+                    )
+
             for span, total in enumerate((last, recent, lasting)):
                 overlap = np.float32(total / math.sqrt(end - begin) if end - begin > 1 else total)
-                store(out, (_PLACE * a + span) * n + i, overlap)
+                store(out, (_SPANS * a + span) * n + i, overlap)
                 store(means, span * n + i, load(means, span * n + i) + overlap)
+
     for i in range(means.size):
         store(means, i, load(means, i) / np.float32(attributes))
 
@@ -191,11 +239,14 @@ def sort_lists(rows: F64, scores: F64, ranked: I64) -> None:
         while used < len(scores) and load(rows, 2 * (first + used)) > 0:
             store(scores, used, load(rows, 2 * (first + used) + 1))
             used += 1
+
         for i in range(used):
             # Counting the better items is vectorized, and has no branch to mispredict.
             at = first
             for j in range(used):
                 at += load(scores, j) > load(scores, i)
+
+            # Tied items take the following free positions.
             while load(ranked, at):
                 at += 1
             store(ranked, at, np.int64(load(rows, 2 * (first + i))))
@@ -204,8 +255,10 @@ def sort_lists(rows: F64, scores: F64, ranked: I64) -> None:
 @inlined
 def _play_match(tree: I32, votes: F64, node: Int) -> None:
     """Set a node of a tournament to its child with more votes, or else to the earlier one."""
-    left, right = load(tree, 2 * node), load(tree, 2 * node + 1)
-    earlier, later = min(left, right), max(left, right)
+    left = load(tree, 2 * node)
+    right = load(tree, 2 * node + 1)
+    earlier = min(left, right)
+    later = max(left, right)
     store(tree, node, later if load(votes, later) > load(votes, earlier) else earlier)
 
 
@@ -231,35 +284,46 @@ def add_voted_candidates(
     places: The two rows of `ranked` for each weight in `liked`, or -1. A vote is that weight times `by_rank`.
     The last four arrays are scratch, with a hash set's size for the entries of one request's first lists.
     """
-    lists, size = liked.size // len(counts), len(keys) // len(counts)
-    for turn in range(2 * len(counts)):
-        r, n = turn // 2, 0
+    lists = liked.size // len(counts)
+    size = len(keys) // len(counts)
+    for request_side in range(2 * len(counts)):
+        # Each request has two passes: one for the first lists, and one for the second.
+        r = request_side // 2
+        n = 0
         for cell in range(len(cells)):
             store(cells, cell, 0)
+
+        # Sum the votes of the n distinct items in the lists.
         for value in range(r * lists, (r + 1) * lists):
-            first = load(places, 2 * value + turn % 2) * len(by_rank)
+            first = load(places, 2 * value + request_side % 2) * len(by_rank)
             for rank in range(len(by_rank) if first >= 0 else 0):
                 item = load(ranked, first + rank) - 1
                 if item < 0:
                     break
-                at = find_cell(cells, 0, len(cells), item)
-                if load(cells, at) == 0:
-                    store(cells, at, item + 1)
-                    store(tree, at, n)  # until the tournament, this is the hash set's payload
+                item_cell = find_cell(cells, 0, len(cells), item)
+                if load(cells, item_cell) == 0:
+                    store(cells, item_cell, item + 1)
+                    store(
+                        tree, item_cell, n
+                    )  # until the tournament, this is the hash set's payload
                     store(offered, n, item)
                     store(votes, n, 0.0)
                     n += 1
                 vote = load(liked, value) * load(by_rank, rank)
-                store(votes, load(tree, at), load(votes, load(tree, at)) + vote)
+                store(votes, load(tree, item_cell), load(votes, load(tree, item_cell)) + vote)
+
+        # Build a tournament tree. Its leaves are tree[n:2 n], and tree[1] is the winner.
         for i in range(n):
             store(tree, n + i, i)
         for node in range(n - 1, 0, -1):
             _play_match(tree, votes, node)
-        left = limit
-        while n and left and load(votes, load(tree, 1)) >= 0:
+
+        # Take the winner, withdraw it with a vote of -1, and replay the matches on its path.
+        remaining = limit
+        while n and remaining and load(votes, load(tree, 1)) >= 0:
             best = load(tree, 1)
             if add_candidate(keys, numbers, items, counts, size, r, load(offered, best)) >= 0:
-                left -= 1
+                remaining -= 1
             store(votes, best, -1.0)
             node = n + best
             while node > 1:
@@ -286,24 +350,40 @@ def write_groups(
 
     Pair i has items[i], the values of item places[i], and contexts[requests[i]]. salts: 0, and each attribute's.
     bounds: The columns of each context feature, after a column -1 for no context. Lists are padded with 0.
+
+    A group combines a context feature (or none) with an attribute (or, if a is 0, the item itself). It has a member
+    for each pair, value and context ID. The rows of `out` are the member's key, its pair, and its parent, which is
+    the member with the same pair and value but no context. ends: Receives the end of each group's members.
     """
-    m, capacity = (len(offsets) - 1) // max(len(salts) - 1, 1), out.shape[1]
+    m = (len(offsets) - 1) // max(len(salts) - 1, 1)
+    capacity = out.shape[1]
     count = parent = 0
+
     for group in range(len(ends)):
         a = group % len(salts)
-        first, last = load(bounds, group // len(salts)), load(bounds, group // len(salts) + 1)
+        first_column = load(bounds, group // len(salts))
+        end_column = load(bounds, group // len(salts) + 1)
+
+        # Each context feature visits the parents in the same order, from the first one.
         parent = parent if a else 0
         for i in range(len(items)):
-            ids, begin, end = items, i, i + 1
+            ids = items
+            begin = i
+            end = i + 1
             if a:
                 row = (a - 1) * m + load(places, i)
-                ids, begin, end = values, load(offsets, row), load(offsets, row + 1)
+                ids = values
+                begin = load(offsets, row)
+                end = load(offsets, row + 1)
+
             for j in range(begin, end):
-                for column in range(first, last):
+                for column in range(first_column, end_column):
                     at = load(requests, i) * contexts.shape[1] + column
                     context = load(contexts, at) if column >= 0 else 0
-                    if context == 0 and last > first + 1:
+                    if context == 0 and end_column > first_column + 1:
                         break
+
+                    # Group 0 has neither context nor attribute, so its key is the item's identity.
                     if count < capacity:
                         key = _hash_pair(context ^ load(salts, a), load(ids, j))
                         store(out, count, (key if group else load(ids, j)) | prefix)

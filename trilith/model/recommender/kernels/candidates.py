@@ -22,19 +22,28 @@ from trilith.model.recommender.kernels.merges import (
 )
 from trilith.ps.kernels.intrinsics import load, store
 
-# The sums of an item's shares in the "after" lists and then in the "before" lists. Each has the list of the newest
-# item, the lists of recent items, all lists, the list of the second newest item, and the square roots of the recent
-# shares, which favor items that many lists agree on. Then come its number of lists and its largest weighted share.
+# Each item in a user's history has two lists of neighbors: the items that came after it, and those before it.
+# A neighbor's share is its fraction of a list's weight, times the weight of the history item.
+# A neighbor has five sums of shares for the "after" lists, and then five for the "before" lists.
+# Sum 0 is its share in the list of the newest item.
+_RECENT_SUM = 1  # all lists, discounted by _RECENT
+_LASTING_SUM = 2  # all lists, discounted by _LASTING
+_SECOND_NEWEST = 3  # only the list of the second newest item
+_ROOT_SUM = 4  # the square roots of the recent shares, which favor items that many lists agree on
 _EACH_SIDE = 5
+# Then come the neighbor's number of lists and its largest discounted share. SUMS is the number of columns.
 VOTES, LARGEST, SUMS = 10, 11, 12
+# The discounts for each step back in a history.
 _RECENT, _LASTING = np.float32(0.7), np.float32(0.97)
 _ZERO, _ONE = np.float32(0), np.float32(1)
+
+_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 / golden ratio, for Fibonacci hashing
 
 
 @inlined
 def find_cell(keys: I64, begin: Int, size: Int, item: Int) -> Int:
     """Return the index of an item's cell in a hash set, or of the empty cell where it belongs."""
-    at = np.int64(np.uint64(item) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(40)) & (size - 1)
+    at = np.int64(np.uint64(item) * np.uint64(_GOLDEN) >> np.uint64(40)) & (size - 1)
     while load(keys, begin + at) != 0 and load(keys, begin + at) != item + 1:
         at = (at + 1) & (size - 1)
     return begin + at
@@ -63,13 +72,14 @@ def add_candidate(
     keys: I64, numbers: I32, items: I64, counts: I64, size: Int, r: Int, item: Int
 ) -> Int:
     """Add an item to request r, and return its number, or -1 if it is excluded or the pool is full."""
-    at, count = find_cell(keys, r * size, size, item), load(counts, r)
-    if load(keys, at) == 0 and count < items.shape[1]:
-        store(keys, at, item + 1)
-        store(numbers, at, count)
+    cell = find_cell(keys, r * size, size, item)
+    count = load(counts, r)
+    if load(keys, cell) == 0 and count < items.shape[1]:
+        store(keys, cell, item + 1)
+        store(numbers, cell, count)
         store(items, r * items.shape[1] + count, item)
         store(counts, r, count + 1)
-    return np.int64(load(numbers, at) if load(keys, at) else -1)
+    return np.int64(load(numbers, cell) if load(keys, cell) else -1)
 
 
 @with_signature(matrices="items offered found")
@@ -79,22 +89,26 @@ def add_candidates(
 ) -> None:
     """Add the first `limit` offered items of each request that are not excluded. A limit of -1 excludes all.
 
-    items: int64[r, most], the candidates, of which each request has counts[i]. offered: int64[r or 1, k].
+    items: int64[r, most], the candidates, of which each request has counts[i].
+    offered: int64[r or 1, k].
     found: int64[r, k]. It receives each offered item's number among the request's candidates, or -1.
     """
-    size, k = len(keys) // len(counts), offered.shape[1]
+    size = len(keys) // len(counts)
+    k = offered.shape[1]
     for r in range(len(counts)):
-        left, first = limit, r % len(offered) * k
+        remaining = limit
+        first = r % len(offered) * k
         for i in range(k):
             item = load(offered, first + i)
             number: Int = -1
-            if item >= 0 and left > 0:
+            if item >= 0 and remaining > 0:
                 number = add_candidate(keys, numbers, items, counts, size, r, item)
-                left -= int(number >= 0)
-            elif item >= 0 and left < 0:
-                at = find_cell(keys, r * size, size, item)
-                store(keys, at, item + 1)
-                store(numbers, at, -1)
+                remaining -= int(number >= 0)
+            elif item >= 0 and remaining < 0:
+                # Mark the item as excluded.
+                cell = find_cell(keys, r * size, size, item)
+                store(keys, cell, item + 1)
+                store(numbers, cell, -1)
             store(found, r * k + i, number)
 
 
@@ -106,8 +120,12 @@ def list_eligible(
     """List the pool's items that are not barred and have a row places[cell] of @items. Return their count.
 
     out: int64[4, items.size]. It receives the items, requests, cells and places of Candidates.
+    offsets: Receives the end of each request's items.
+    events: Receives the last count in each item's row.
     """
-    n, most, width = 0, items.shape[1], rows.shape[1]
+    n = 0
+    most = items.shape[1]
+    width = rows.shape[1]
     for r in range(len(items)):
         for cell in range(r * most, (r + 1) * most):
             place = load(places, cell)
@@ -125,9 +143,11 @@ def list_eligible(
 def keep_within_caps(values: I64, left: I64, order: I64) -> Int:
     """Move the candidates that fit to the front of `order`, and return their count.
 
-    values: Each candidate's distinct indices into `left`, or -1. left: How many more items may have each value.
+    values: Each candidate's distinct indices into `left`, or -1.
+    left: How many more items may have each value.
     """
-    count, width = 0, values.shape[1]
+    count = 0
+    width = values.shape[1]
     for candidate in order:
         fits = True
         for at in range(candidate * width, (candidate + 1) * width):
@@ -144,10 +164,12 @@ def keep_within_caps(values: I64, left: I64, order: I64) -> Int:
 
 @inlined
 def _kth_largest(values: F32, count: Int, k: Int) -> np.float32:
-    """Return the value at index k of the first `count` values in descending order. Reorders them."""
+    """Return the value at index k of values[:count] in descending order, by quickselect. Reorders them."""
     low, high = np.int64(0), count - 1
     while low < high:
-        pivot, i, j = load(values, (low + high) // 2), low, high
+        pivot = load(values, (low + high) // 2)
+        i = low
+        j = high
         while i <= j:
             while load(values, i) > pivot:
                 i += 1
@@ -169,8 +191,14 @@ def _kth_largest(values: F32, count: Int, k: Int) -> np.float32:
 
 @inlined
 def _relatedness(sums: F32, at: Int) -> np.float32:
-    after, before = load(sums, at + 1) + load(sums, at + 2), at + _EACH_SIDE
-    return np.float32(after + np.float32(0.5) * (load(sums, before + 1) + load(sums, before + 2)))
+    """Return a neighbor's score: its recent and lasting sums, of which the "before" side counts half."""
+    after = load(sums, at + _RECENT_SUM) + load(sums, at + _LASTING_SUM)
+    before_at = at + _EACH_SIDE
+    return np.float32(
+        after
+        + np.float32(0.5)
+        * (load(sums, before_at + _RECENT_SUM) + load(sums, before_at + _LASTING_SUM))
+    )
 
 
 @kernel
@@ -196,24 +224,37 @@ def add_neighbor_candidates(
 ) -> None:
     """Add each request's limits[i] most related items, and write the SUMS of all its candidates.
 
-    words, floats: Two views of the lists. places: int64[r * last], the pairs of rows with the lists of a request's
-        latest items, newest first, or -1. weights: float32[r * last], the weights of those items.
-    out: float32[r * most * SUMS], zeros. out_causes: int32[r * most], which of the items gave the largest share.
+    words, floats: Two views of the lists.
+    places: int64[r * last], the pairs of rows with the lists of a request's latest items, newest first, or
+        -1.
+    weights: float32[r * last], the weights of those items.
+    out: float32[r * most * SUMS], zeros.
+    out_causes: int32[r * most], which of the items gave the largest share.
     Scratch, for the most entries m of a request's lists: cells (zeros) and ranks, a hash set for m items; met,
         causes and scores, m elements; sums, m * SUMS.
+    Neighbors are numbered in order of appearance. `ranks` maps a cell to that number, and `met` maps it back.
     """
-    requests, entries = counts.shape[0], (width - LIST_HEAD) // ENTRY
-    size, most = keys.shape[0] // requests, items.shape[0] // requests
+    requests = counts.shape[0]
+    capacity = (width - LIST_HEAD) // ENTRY
+    size = keys.shape[0] // requests
+    most = items.shape[0] // requests
     last = weights.shape[0] // requests
+
     for r in range(requests):
-        n, recent, lasting = np.int64(0), _ONE, np.float32(0.25)
+        neighbors = np.int64(0)
+        recent = _ONE
+        lasting = np.float32(0.25)
+
         # A hash set that is no larger than this request needs stays in the CPU's cache.
-        needed, used_cells = np.int64(0), len(cells)
+        needed = np.int64(0)
+        used_cells = len(cells)
         for k in range(2 * last):
             row = (2 * load(places, r * last + k // 2) + k % 2) * width
             needed += np.int64(load(words, row + LIST_USED)) if row >= 0 else 0
         while used_cells > 4 * needed + 4:
             used_cells //= 2
+
+        # Sum each neighbor's shares over the "after" (side 0) and "before" lists of the k-th newest item.
         for k in range(last):
             for side in range(2):
                 row = (2 * load(places, r * last + k) + side) * width
@@ -223,57 +264,75 @@ def add_neighbor_candidates(
                 total = load(floats, row + LIST_TOTAL) + np.float32(2) * load(
                     floats, row + LIST_UNIT
                 )
-                scale, newest = load(weights, r * last + k) / total, _ONE if k == 0 else _ZERO
-                own = row + LIST_HEAD
+                scale = load(weights, r * last + k) / total
+                newest = _ONE if k == 0 else _ZERO
+
+                weights_at = row + LIST_HEAD
                 for j in range(np.int64(load(words, row + LIST_USED))):
-                    item = np.int64(load(words, own + 2 * entries + j)) << 32
-                    item |= np.int64(load(words, own + entries + j))
+                    item = np.int64(load(words, weights_at + 2 * capacity + j)) << 32
+                    item |= np.int64(load(words, weights_at + capacity + j))
                     cell = find_cell(cells, 0, used_cells, item)
                     if load(cells, cell) == 0:
                         store(cells, cell, item + 1)
-                        store(ranks, cell, np.int32(n))
-                        store(met, n, cell)
+                        store(ranks, cell, np.int32(neighbors))
+                        store(met, neighbors, cell)
                         for column in range(SUMS):
-                            store(sums, n * SUMS + column, _ZERO)
-                        n += 1
-                    rank = np.int64(load(ranks, cell))
-                    at, share = rank * SUMS + _EACH_SIDE * side, load(floats, own + j) * scale
+                            store(sums, neighbors * SUMS + column, _ZERO)
+                        neighbors += 1
+
+                    neighbor = np.int64(load(ranks, cell))
+                    at = neighbor * SUMS + _EACH_SIDE * side
+                    share = load(floats, weights_at + j) * scale
                     store(sums, at, load(sums, at) + share * newest)
-                    store(sums, at + 1, load(sums, at + 1) + share * recent)
-                    store(sums, at + 2, load(sums, at + 2) + share * lasting)
-                    store(sums, at + 3, load(sums, at + 3) + (share if k == 1 else _ZERO))
-                    store(sums, at + 4, load(sums, at + 4) + np.float32(math.sqrt(share * recent)))
-                    at = rank * SUMS
+                    store(sums, at + _RECENT_SUM, load(sums, at + _RECENT_SUM) + share * recent)
+                    store(sums, at + _LASTING_SUM, load(sums, at + _LASTING_SUM) + share * lasting)
+                    store(
+                        sums,
+                        at + _SECOND_NEWEST,
+                        load(sums, at + _SECOND_NEWEST) + (share if k == 1 else _ZERO),
+                    )
+                    store(
+                        sums,
+                        at + _ROOT_SUM,
+                        load(sums, at + _ROOT_SUM) + np.float32(math.sqrt(share * recent)),
+                    )
+
+                    at = neighbor * SUMS
                     store(sums, at + VOTES, load(sums, at + VOTES) + _ONE)
                     if share * lasting > load(sums, at + LARGEST):
                         store(sums, at + LARGEST, share * lasting)
-                        store(causes, rank, np.int32(k))
-            recent, lasting = recent * _RECENT, lasting * _LASTING
+                        store(causes, neighbor, np.int32(k))
+            recent = recent * _RECENT
+            lasting = lasting * _LASTING
+
+        # Find the lowest score that is accepted, and how many items with exactly that score still fit.
         # Excluded items and earlier candidates do not count toward the limit.
-        new, left = np.int64(0), min(load(limits, r), most - load(counts, r))
-        for i in range(n):
+        new_items = np.int64(0)
+        wanted = min(load(limits, r), most - load(counts, r))
+        for i in range(neighbors):
             if load(keys, find_cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
-                store(scores, new, _relatedness(sums, i * SUMS))
-                new += 1
-        least = _kth_largest(scores, new, left - 1) if 0 < left < new else _ZERO
-        ties = left
-        for i in range(new):
-            ties -= load(scores, i) > least
-        for i in range(n):
+                store(scores, new_items, _relatedness(sums, i * SUMS))
+                new_items += 1
+        threshold = _kth_largest(scores, new_items, wanted - 1) if 0 < wanted < new_items else _ZERO
+        ties_wanted = wanted
+        for i in range(new_items):
+            ties_wanted -= load(scores, i) > threshold
+
+        # Add the accepted items, copy the sums of all candidates, and clear `cells` for the next request.
+        for i in range(neighbors):
             item = load(cells, load(met, i)) - 1
             store(cells, load(met, i), np.int64(0))
-            at, score = (
-                np.int64(find_cell(keys, r * size, size, item)),
-                _relatedness(sums, i * SUMS),
-            )
+            at = np.int64(find_cell(keys, r * size, size, item))
+            score = _relatedness(sums, i * SUMS)
             if load(keys, at) == 0:
-                if left <= 0 or score < least or (score == least and ties <= 0):
+                if wanted <= 0 or score < threshold or (score == threshold and ties_wanted <= 0):
                     continue
-                ties -= score == least
+                ties_wanted -= score == threshold
                 store(keys, at, item + 1)
                 store(numbers, at, np.int32(load(counts, r)))
                 store(items, r * most + load(counts, r), item)
                 store(counts, r, load(counts, r) + 1)
+
             if load(numbers, at) >= 0:
                 number = r * most + load(numbers, at)
                 store(out_causes, number, load(causes, i))
@@ -294,10 +353,15 @@ def write_neighbor_inputs(
     strengths: F32,
     ages: I64,
 ) -> None:
-    """Gather the results of add_neighbor_candidates() for n candidates, with the evidence of the newest item's list."""
+    """Gather the results of add_neighbor_candidates() for n candidates, with the evidence of the newest item's list.
+
+    out: float32[SUMS, n]. The evidence, which is the total weight of that "after" list, replaces row LARGEST.
+    strengths, ages: Receive 4 times the largest share, and the position in the history of the item that gave it.
+    """
     n = len(cells)
     for i in range(n):
-        at, row = load(cells, i) * SUMS, 2 * places[load(requests, i), 0]
+        at = load(cells, i) * SUMS
+        row = 2 * places[load(requests, i), 0]
         for column in range(LARGEST):
             store(out, column * n + i, load(sums, at + column))
         evidence = lists[row, LIST_TOTAL] / max(lists[row, LIST_UNIT], _ONE) if row >= 0 else _ZERO

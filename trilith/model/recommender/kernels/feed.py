@@ -26,8 +26,9 @@ from trilith.ps.kernels.intrinsics import load, store
 
 # The imaginary clicks that smooth an item's click rate.
 SMOOTHING = 0.5
-# Those that smooth the click rate of an attribute's value or of a context.
+# The imaginary clicks that smooth the click rate of an attribute's value or of a context.
 _GROUP_SMOOTHING = 3.0
+# A row of @outcomes is two sets of counts in the layout of merges.add_counts(): views, and then clicks.
 # The columns of @outcomes with all views and all clicks, which follow four decayed counts, and its width.
 _VIEWS, _CLICKS, _WIDTH = COUNTS + 4, 2 * COUNTS + 9, 2 * COUNTS + 10
 # The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
@@ -40,6 +41,13 @@ MOST_IGNORED = 3.0
 POSITION, NEXT_EVENT, RELATED, OWN_INPUTS = range(4)
 # A share among fewer candidates, as after a narrow filter, would overstate their chances.
 USUAL_CANDIDATES = 100
+
+_DAY_S = 86_400
+# A count that has decayed for more half-lives than this is treated as 0.
+_MOST_HALVINGS = 40
+# A share becomes the input log(share + _SHARE_FLOOR) + _LOG_SHIFT. It is finite at 0, and near 0 for a usual share.
+_SHARE_FLOOR = 1e-5
+_LOG_SHIFT = 5
 
 
 @inlined
@@ -75,29 +83,44 @@ def write_ignored_view_inputs(
 
     out: float32[3 * n]. It receives the weights of the views without a click, those weights discounted by their
         age in days, and the logarithms of the users' numbers of views.
+
+        out[0] = min((views of the item - clicks) * weight, MOST_IGNORED)
+        out[1] = out[0] / (1 + days since the last view)
+        out[2] = log(1 + min(all views of the user, 1000) / 10)
     """
-    n, logarithm = items.shape[0], 0.0
+    n = items.shape[0]
+    log_views = 0.0
     for i in range(n):
-        at, ignored, days = load(users, i) * width, 0.0, 0.0
+        at = load(users, i) * width
+        ignored = 0.0
+        days = 0.0
         entry = _find_view_entry(views, at, load(items, i))
         if entry >= 0:
-            rest = np.int64(load(views, entry + 2))
-            weight = 2.0 ** (((rest >> WEIGHT_SHIFT) - UNIT_CODE) / CODES_PER_DOUBLING)
-            count = max((rest >> COUNT_SHIFT & BYTE) - load(clicks, i), 0)
-            ignored = min(count * weight, MOST_IGNORED)
-            days = max(float(load(now_s, load(users, i)) - load(views, entry)), 0.0) / 86_400
+            packed = np.int64(load(views, entry + 2))
+            weight = 2.0 ** (((packed >> WEIGHT_SHIFT) - UNIT_CODE) / CODES_PER_DOUBLING)
+            unclicked = max((packed >> COUNT_SHIFT & BYTE) - load(clicks, i), 0)
+            ignored = min(unclicked * weight, MOST_IGNORED)
+            days = max(float(load(now_s, load(users, i)) - load(views, entry)), 0.0) / _DAY_S
         store(out, i, np.float32(ignored))
         store(out, n + i, np.float32(ignored / (1 + days)))
+
+        # Consecutive pairs of one user share the logarithm.
         if i == 0 or load(users, i) != load(users, i - 1):
-            logarithm = math.log1p(min(float(load(views, at + HISTORY_EVENTS)), 1_000.0) / 10)
-        store(out, 2 * n + i, np.float32(logarithm))
+            log_views = math.log1p(min(float(load(views, at + HISTORY_EVENTS)), 1_000.0) / 10)
+        store(out, 2 * n + i, np.float32(log_views))
 
 
 @inlined
 def _decayed_count(rows: F64, at: Int, h: Int, half_life_s: float, now_s: float) -> float:
-    count, halvings = load(rows, at + COUNTS + h), (now_s - load(rows, at + LATEST)) / half_life_s
+    """Return count h of the set that starts at rows[at], decayed to the time `now_s`."""
+    count = load(rows, at + COUNTS + h)
+    halvings = (now_s - load(rows, at + LATEST)) / half_life_s
     # An item's shard may be ahead of the one that gives the time.
-    return 0.0 if count == 0 or halvings > 40 else float(count * 2.0 ** -max(halvings, 0.0))
+    return (
+        0.0
+        if count == 0 or halvings > _MOST_HALVINGS
+        else float(count * 2.0 ** -max(halvings, 0.0))
+    )
 
 
 @kernel
@@ -113,27 +136,41 @@ def write_click_rates(
 ) -> None:
     """Describe n candidates by the rows places[i] of the @outcomes table. The last row is that of all items.
 
-    mean: The clicks per view of all items. strengths: Receives `support` for the promising items, or else 0.
+    mean: The clicks per view of all items.
+    strengths: Receives `support` for the promising items, or else 0.
     out: The inputs of HighCtrItems. Rates are logarithms of clicks over expected clicks.
+        With H half-lives, it is float32[2 + 2 H, n]:
+
+        out[0]         = log(mean)
+        out[1]         = the rate of the last half-life * min((clicks + 1) / (events + 1), 1)
+        out[2 + h]     = log((clicks + SMOOTHING) / (expected + SMOOTHING)), the rate of half-life h
+        out[2 + H + h] = log(1 + expected), with expected = mean * views
     """
-    n, lives = places.shape[0], half_lives_s.shape[0]
-    part = COUNTS + lives
-    totals = rows.shape[0] - 2 * part
-    now_s = max(load(rows, totals + LATEST), load(rows, totals + part + LATEST))
+    n = places.shape[0]
+    lives = half_lives_s.shape[0]
+    set_width = COUNTS + lives
+    totals_at = rows.shape[0] - 2 * set_width
+    now_s = max(load(rows, totals_at + LATEST), load(rows, totals_at + set_width + LATEST))
+
     for i in range(n):
-        at = load(places, i) * 2 * part
+        at = load(places, i) * 2 * set_width
         for h in range(lives):
             expected = mean * _decayed_count(rows, at, h, load(half_lives_s, h), now_s)
-            clicks = _decayed_count(rows, at + part, h, load(half_lives_s, h), now_s)
+            clicks = _decayed_count(rows, at + set_width, h, load(half_lives_s, h), now_s)
             ratio = (clicks + SMOOTHING) / (expected + SMOOTHING)
             store(out, (2 + h) * n + i, np.float32(0 if ratio == 1 else math.log(ratio)))
             store(out, (2 + lives + h) * n + i, np.float32(math.log1p(expected) if expected else 0))
-        ever = load(out, (1 + lives) * n + i)
+
+        lasting_rate = load(out, (1 + lives) * n + i)
         store(out, i, math.log(mean))
         # The fewer outside events an item has, the more its click rate tells.
-        store(out, n + i, ever * min((load(rows, at + _CLICKS) + 1) / (load(events, i) + 1), 1.0))
+        store(
+            out,
+            n + i,
+            lasting_rate * min((load(rows, at + _CLICKS) + 1) / (load(events, i) + 1), 1.0),
+        )
         # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
-        store(strengths, i, support * (ever > _TWICE and load(out, len(out) - n + i) < 1))
+        store(strengths, i, support * (lasting_rate > _TWICE and load(out, len(out) - n + i) < 1))
 
 
 @kernel
@@ -149,8 +186,10 @@ def write_click_lifts(
         views = load(of_items, at + _VIEWS) + SMOOTHING / mean
         store(rates, i, (load(of_items, at + _CLICKS) + SMOOTHING) / views)
         store(lifts, i, 1.0)
+
     for i in range(len(places), len(parents)):
-        at, parent = (i - len(places)) * _WIDTH, load(parents, i)
+        at = (i - len(places)) * _WIDTH
+        parent = load(parents, i)
         # Without a context, the mean rate is expected. With one, the rate without it is.
         expected = load(rows, at + _VIEWS) * (mean if parent == i else load(rates, parent))
         store(
@@ -161,11 +200,16 @@ def write_click_lifts(
 
 @kernel
 def write_means(values: F64, pairs: I64, ends: I64, out: F64) -> None:
-    """Average the values of the members of feed_sources.Groups, by input and pair. out: float64[inputs * n]."""
-    at, n = 0, len(out) // len(ends)
+    """Average the values of the members of feed_sources.Groups, by input and pair. out: float64[inputs * n].
+
+    The members of input k end at ends[k], and are sorted by their pair. A pair without members gets 0.
+    """
+    at = 0
+    n = len(out) // len(ends)
     for row in range(len(ends)):
         for i in range(n):
-            total, first = 0.0, at
+            total = 0.0
+            first = at
             while at < load(ends, row) and load(pairs, at) == i:
                 total += load(values, at)
                 at += 1
@@ -177,11 +221,14 @@ def write_uncertainty(
     rows: F64, events: F64, mean: float, trial_views: float, deviations: F64, on_trial: Bool
 ) -> None:
     """Write the standard deviations of candidates' log odds, and which are on trial, given their rows of @outcomes."""
-    unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / mean), 0.0)
+    unseen_deviation = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / mean), 0.0)
     for i in range(len(events)):
-        views, clicks = load(rows, i * _WIDTH + _VIEWS), load(rows, i * _WIDTH + _CLICKS)
-        of_events = _DEVIATION / math.sqrt(SMOOTHING + load(events, i))
-        store(deviations, i, of_events + unseen / math.sqrt(1 + views / _FIRST_VIEWS))
+        views = load(rows, i * _WIDTH + _VIEWS)
+        clicks = load(rows, i * _WIDTH + _CLICKS)
+        event_deviation = _DEVIATION / math.sqrt(SMOOTHING + load(events, i))
+        store(
+            deviations, i, event_deviation + unseen_deviation / math.sqrt(1 + views / _FIRST_VIEWS)
+        )
         on_trial[i] = views < trial_views and clicks == 0 and load(events, i) == 0
 
 
@@ -189,8 +236,9 @@ def write_uncertainty(
 def write_inputs(x: F32, related: F32, scores: F32, offsets: I64, trust: float, out: F32) -> None:
     """Write the inputs of n candidates at the first position to `out`, float32[n * (OWN_INPUTS + k)].
 
-    x: float32[k * n], the sources' inputs. related, scores: Become logarithms of a share among the candidates of a
-        request, the scores by a softmax. offsets: Where each request's candidates begin, and the end.
+    x: float32[k * n], the sources' inputs.
+    related, scores: Become logarithms of a share among the candidates of a request, the scores by a softmax.
+    offsets: Where each request's candidates begin, and the end.
     trust: The factor of the input from the scores.
     """
     n = related.shape[0]
@@ -198,20 +246,29 @@ def write_inputs(x: F32, related: F32, scores: F32, offsets: I64, trust: float, 
     width = OWN_INPUTS + k
     for request in range(offsets.shape[0] - 1):
         begin, end = load(offsets, request), load(offsets, request + 1)
-        top, of_scores, of_related = -np.inf, 0.0, 0.0
+
+        # Compute the denominators. The NEXT_EVENT column holds the softmax's numerators for now.
+        top_score = -np.inf
+        exp_sum = 0.0
+        related_sum = 0.0
         for i in range(begin, end):
-            top = max(top, load(scores, i))
+            top_score = max(top_score, load(scores, i))
         for i in range(begin, end):
-            store(out, i * width + NEXT_EVENT, np.float32(math.exp(load(scores, i) - top)))
-            of_scores += load(out, i * width + NEXT_EVENT)
-            of_related += load(related, i)
-        whole = min((end - begin) / USUAL_CANDIDATES, 1.0)
+            store(out, i * width + NEXT_EVENT, np.float32(math.exp(load(scores, i) - top_score)))
+            exp_sum += load(out, i * width + NEXT_EVENT)
+            related_sum += load(related, i)
+
+        total_share = min((end - begin) / USUAL_CANDIDATES, 1.0)
         for i in range(begin, end):
             at = i * width
-            share = whole * load(out, at + NEXT_EVENT) / of_scores
+            share = total_share * load(out, at + NEXT_EVENT) / exp_sum
             store(out, at + POSITION, np.float32(0))
-            store(out, at + NEXT_EVENT, np.float32(math.log(share + 1e-5) + 5) * trust)
-            share = whole * load(related, i) / of_related
-            store(out, at + RELATED, np.float32(math.log(share + 1e-5) + 5))
+            store(
+                out,
+                at + NEXT_EVENT,
+                np.float32(math.log(share + _SHARE_FLOOR) + _LOG_SHIFT) * trust,
+            )
+            share = total_share * load(related, i) / related_sum
+            store(out, at + RELATED, np.float32(math.log(share + _SHARE_FLOOR) + _LOG_SHIFT))
             for j in range(k):
                 store(out, at + OWN_INPUTS + j, load(x, j * n + i))

@@ -24,6 +24,14 @@ from trilith.ps.kernels.intrinsics import load, store
 # The pause before a user's first event.
 _LONG_S = 1e8
 
+# Imaginary events of one item and of all items, which keep shares small while there are few events.
+_PRIOR_COUNT = 0.02
+_PRIOR_TOTAL = 10
+# A count that has decayed for this many half-lives is treated as 0.
+_MOST_HALVINGS = 128
+# The cap on the input that counts a user's events.
+_MOST_EVENTS = 200.0
+
 
 @kernel
 def decode_histories(
@@ -32,41 +40,49 @@ def decode_histories(
     """Decode the first h entries of r histories. `weight_of` has the weight for each code.
 
     entries: int64[3 * r * h]. It receives the identities (-1 if unused), the times and the counts.
-    weights: float32[r * h], 0 if unused. events: int64[2 * r]. It receives all events, and those without an entry.
+    weights: float32[r * h], 0 if unused.
+    events: int64[2 * r]. It receives all events, and those without an entry.
     """
-    r, size = words.shape[0] // width, weights.shape[0]
-    h = size // max(r, 1)
+    r = words.shape[0] // width
+    plane_size = weights.shape[0]
+    h = plane_size // max(r, 1)
+
     for row in range(r):
-        left = np.int64(load(words, row * width + HISTORY_EVENTS))
-        store(events, row, left)
+        unlisted_events = np.int64(load(words, row * width + HISTORY_EVENTS))
+        store(events, row, unlisted_events)
         for j in range(h):
-            at, to = row * width + HISTORY_HEAD + ENTRY * j, row * h + j
-            rest, is_used = (
-                np.int64(load(words, at + 2)),
-                j < load(words, row * width + HISTORY_USED),
-            )
-            store(entries, to, np.int64(identity_at(words, at) if is_used else -1))
-            store(entries, size + to, np.int64(load(words, at)))
-            store(entries, 2 * size + to, rest >> COUNT_SHIFT & BYTE)
-            store(weights, to, load(weight_of, rest >> WEIGHT_SHIFT) * is_used)
-            left -= rest >> COUNT_SHIFT & BYTE
-        store(events, r + row, left)
+            at = row * width + HISTORY_HEAD + ENTRY * j
+            cell = row * h + j
+            packed = np.int64(load(words, at + 2))
+            is_used = j < load(words, row * width + HISTORY_USED)
+
+            store(entries, cell, np.int64(identity_at(words, at) if is_used else -1))
+            store(entries, plane_size + cell, np.int64(load(words, at)))
+            store(entries, 2 * plane_size + cell, packed >> COUNT_SHIFT & BYTE)
+            store(weights, cell, load(weight_of, packed >> WEIGHT_SHIFT) * is_used)
+            unlisted_events -= packed >> COUNT_SHIFT & BYTE
+        store(events, r + row, unlisted_events)
 
 
 @kernel
 def write_shares(rows: F64, totals: F64, half_lives_s: F64, out: F64) -> None:
     """Write the share of all events of n rows of the @items table to `out`, float64[half-lives * n].
 
-    Few events give small shares.
+    A share is (the item's decayed count + _PRIOR_COUNT) / (the decayed count in `totals` + _PRIOR_TOTAL).
     """
     width = totals.shape[0]
     n = rows.shape[0] // width
     for i in range(n):
         age_s = max(load(totals, LATEST) - load(rows, i * width + LATEST), 0.0)
         for h in range(half_lives_s.shape[0]):
-            count, halvings = load(rows, i * width + COUNTS + h), age_s / load(half_lives_s, h)
-            decayed = count * np.exp2(-halvings) if count != 0 and halvings < 128 else 0.0
-            store(out, h * n + i, (decayed + 0.02) / (load(totals, COUNTS + h) + 10))
+            count = load(rows, i * width + COUNTS + h)
+            halvings = age_s / load(half_lives_s, h)
+            decayed = (
+                count * np.exp2(-halvings) if count != 0 and halvings < _MOST_HALVINGS else 0.0
+            )
+            store(
+                out, h * n + i, (decayed + _PRIOR_COUNT) / (load(totals, COUNTS + h) + _PRIOR_TOTAL)
+            )
 
 
 @kernel
@@ -81,14 +97,19 @@ def write_popularity(
     n = places.shape[0]
     lives = out.shape[0] // max(n, 1) - 2
     distinct = shares.shape[0] // max(lives, 1)
+
     for i in range(n):
-        at, now, total = load(places, i), load(now_s, load(requests, i)), np.float32(0)
+        row = load(places, i)
+        now = load(now_s, load(requests, i))
+        total = np.float32(0)
         for h in range(lives):
-            store(out, h * n + i, np.float32(load(shares, h * distinct + at)))
+            store(out, h * n + i, np.float32(load(shares, h * distinct + row)))
             total += load(out, h * n + i)
         store(means, i, total / np.float32(lives))
-        first_s = load(rows, at * (COUNTS + lives) + FIRST) - 1
-        latest_s = max(load(rows, at * (COUNTS + lives) + LATEST), first_s)
+
+        # FIRST holds the time plus 1.
+        first_s = load(rows, row * (COUNTS + lives) + FIRST) - 1
+        latest_s = max(load(rows, row * (COUNTS + lives) + LATEST), first_s)
         store(out, lives * n + i, np.float32(max(now - first_s, 0.0)))
         store(out, (lives + 1) * n + i, np.float32(max(now - latest_s, 0.0)))
 
@@ -96,14 +117,21 @@ def write_popularity(
 @with_signature(matrices="items times_s out")
 @kernel
 def write_pauses(items: I64, times_s: I64, events: I64, now_s: F64, offsets: I64, out: F32) -> None:
-    """Write each request's last two pauses and its number of events for all its candidates, as float32[3, n]."""
+    """Write each request's last two pauses and its number of events for all its candidates, as float32[3, n].
+
+    items, times_s: int64[r, h], the histories of decode_histories(), newest first.
+    offsets: int64[r + 1], the range of each request's candidates.
+    """
     for r in range(len(items)):
         at = r * items.shape[1]
-        last_s = load(now_s, r) - load(times_s, at) if load(items, at) >= 0 else _LONG_S
-        before_s = (
+        last_pause_s = load(now_s, r) - load(times_s, at) if load(items, at) >= 0 else _LONG_S
+        earlier_pause_s = (
             load(times_s, at) - load(times_s, at + 1) if load(items, at + 1) >= 0 else _LONG_S
         )
-        for row, value in enumerate((last_s, before_s, min(load(events, r), 200.0))):
+
+        for row, value in enumerate(
+            (last_pause_s, earlier_pause_s, min(load(events, r), _MOST_EVENTS))
+        ):
             for i in range(load(offsets, r), load(offsets, r + 1)):
                 store(out, row * out.shape[1] + i, max(value, 0.0))
 
@@ -113,6 +141,7 @@ def write_pauses(items: I64, times_s: I64, events: I64, now_s: F64, offsets: I64
 def shift_and_divide(x: F32, shifts: F32, divisors: F32) -> None:
     """Add a number to each row, and divide the row by another, in place."""
     for row in range(len(x)):
-        shift, divisor = load(shifts, row), load(divisors, row)
+        shift = load(shifts, row)
+        divisor = load(divisors, row)
         for i in range(row * x.shape[1], (row + 1) * x.shape[1]):
             store(x, i, (load(x, i) + shift) / divisor)

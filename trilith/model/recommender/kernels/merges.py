@@ -16,6 +16,7 @@ from trilith.ps.kernels.intrinsics import load, store
 LIST_TOTAL, LIST_UNIT, LIST_USED, LIST_HEAD = range(4)
 # The weight after which a list's earlier entries have faded to 1 / e.
 _MEMORY = np.float32(1_000)
+# A list is rescaled to a unit of 1 when its unit exceeds this.
 _LARGEST_UNIT = np.float32(1e3)
 _ONE = np.float32(1)
 
@@ -23,6 +24,7 @@ _ONE = np.float32(1)
 # the time in seconds, the identity's low word, and its high bits with a count and a code for the weight.
 HISTORY_EVENTS, HISTORY_USED, HISTORY_HEAD = range(3)
 ENTRY = 3
+# The third word is: weight code (8 bits) | count (8) | high bits of the identity (16).
 COUNT_SHIFT, WEIGHT_SHIFT, HIGH_BITS, BYTE = 16, 24, 0xFFFF, 0xFF
 # The code of a weight is 128, plus 8 for each doubling.
 UNIT_CODE, CODES_PER_DOUBLING = 128, 8
@@ -38,40 +40,59 @@ def add_neighbors(
     """Add weights to lists. A full list replaces its lightest entry. `floats` is a view of `words`.
 
     entries: uint32[n * 3], the low and the high word of an identity, and a word that `weights` views.
+    A row is [head | weights | low words | high words], and the last three parts have equal lengths.
     """
-    size = (width - LIST_HEAD) // ENTRY
+    capacity = (width - LIST_HEAD) // ENTRY
     for i in range(places.shape[0]):
-        at = load(places, i) * width
-        own, low, high = at + LIST_HEAD, load(entries, 3 * i), load(entries, 3 * i + 1)
-        used, found = np.int64(load(words, at + LIST_USED)), np.int64(-1)
+        row_at = load(places, i) * width
+        weights_at = row_at + LIST_HEAD
+        low = load(entries, 3 * i)
+        high = load(entries, 3 * i + 1)
+
+        # Find the item's position in the list.
+        used = np.int64(load(words, row_at + LIST_USED))
+        position = np.int64(-1)
         for j in range(used):
-            if load(words, own + size + j) == low and load(words, own + 2 * size + j) == high:
-                found = np.int64(j)
+            if (
+                load(words, weights_at + capacity + j) == low
+                and load(words, weights_at + 2 * capacity + j) == high
+            ):
+                position = np.int64(j)
                 break
-        if found < 0:
-            found = used
-            if used < size:
-                store(words, at + LIST_USED, np.uint32(used + 1))
+
+        # A new item starts at weight 0, in a free position or in that of the lightest entry.
+        if position < 0:
+            position = used
+            if used < capacity:
+                store(words, row_at + LIST_USED, np.uint32(used + 1))
             else:
                 # Positive floats are ordered like their bits, and a minimum of integers is vectorized.
-                least = np.int64(1) << 62
-                for j in range(size):
-                    least = min(least, np.int64(load(words, own + j)) << 16 | j)
-                found = least & 0xFFFF
-            store(floats, own + found, np.float32(0))
-            store(words, own + size + found, low)
-            store(words, own + 2 * size + found, high)
-        weight, unit = load(weights, 3 * i + 2), max(load(floats, at + LIST_UNIT), _ONE)
-        store(floats, own + found, load(floats, own + found) + weight * unit)
-        store(floats, at + LIST_TOTAL, load(floats, at + LIST_TOTAL) + weight * unit)
+                # The low 16 bits carry the position.
+                lightest = np.int64(1) << 62
+                for j in range(capacity):
+                    lightest = min(lightest, np.int64(load(words, weights_at + j)) << 16 | j)
+                position = lightest & 0xFFFF
+            store(floats, weights_at + position, np.float32(0))
+            store(words, weights_at + capacity + position, low)
+            store(words, weights_at + 2 * capacity + position, high)
+
+        weight = load(weights, 3 * i + 2)
+        unit = max(load(floats, row_at + LIST_UNIT), _ONE)
+        store(floats, weights_at + position, load(floats, weights_at + position) + weight * unit)
+        store(floats, row_at + LIST_TOTAL, load(floats, row_at + LIST_TOTAL) + weight * unit)
+
         # Later weights count for more, which is cheaper than fading all earlier ones.
         unit *= _ONE + weight / _MEMORY
         if unit > _LARGEST_UNIT:
-            for j in range(np.int64(load(words, at + LIST_USED))):
-                store(floats, own + j, max(load(floats, own + j) / unit, np.float32(1e-20)))
-            store(floats, at + LIST_TOTAL, load(floats, at + LIST_TOTAL) / unit)
+            for j in range(np.int64(load(words, row_at + LIST_USED))):
+                store(
+                    floats,
+                    weights_at + j,
+                    max(load(floats, weights_at + j) / unit, np.float32(1e-20)),
+                )
+            store(floats, row_at + LIST_TOTAL, load(floats, row_at + LIST_TOTAL) / unit)
             unit = _ONE
-        store(floats, at + LIST_UNIT, unit)
+        store(floats, row_at + LIST_UNIT, unit)
 
 
 @inlined
@@ -86,29 +107,40 @@ def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None
 
     An item that is already there keeps one entry, with the later time, the larger weight and both counts.
     """
-    size, first = (width - HISTORY_HEAD) // ENTRY, at + HISTORY_HEAD
-    used, item = np.int64(load(words, at + HISTORY_USED)), identity_at(entries, entry)
-    time_s, rest = load(entries, entry), np.int64(load(entries, entry + 2))
-    count, code = rest >> COUNT_SHIFT & BYTE, rest >> WEIGHT_SHIFT
+    capacity = (width - HISTORY_HEAD) // ENTRY
+    first = at + HISTORY_HEAD
+    used = np.int64(load(words, at + HISTORY_USED))
+    item = identity_at(entries, entry)
+    time_s = load(entries, entry)
+    new_word = np.int64(load(entries, entry + 2))
+    count = new_word >> COUNT_SHIFT & BYTE
+    code = new_word >> WEIGHT_SHIFT
     store(words, at + HISTORY_EVENTS, np.uint32(load(words, at + HISTORY_EVENTS) + count))
+
+    # Merge with the item's old entry, whose position becomes free. Otherwise the free position is the end.
     freed = used
     for j in range(used):
         if identity_at(words, first + ENTRY * j) == item:
-            before = np.int64(load(words, first + ENTRY * j + 2))
-            count = min(count + (before >> COUNT_SHIFT & BYTE), np.int64(BYTE))
-            code = max(code, before >> WEIGHT_SHIFT)
+            old_word = np.int64(load(words, first + ENTRY * j + 2))
+            count = min(count + (old_word >> COUNT_SHIFT & BYTE), np.int64(BYTE))
+            code = max(code, old_word >> WEIGHT_SHIFT)
             time_s = max(time_s, load(words, first + ENTRY * j))
             freed = np.int64(j)
             break
+
+    # Find the new position. A full history drops an entry that is older than all of its own.
     place = np.int64(0)
     while place < freed and load(words, first + ENTRY * place) > time_s:
         place += 1
-    if place == size:
+    if place == capacity:
         return
-    if freed == used and used < size:
+
+    # Shift the entries between the two positions by one. A new item evicts the oldest of a full history.
+    if freed == used and used < capacity:
         store(words, at + HISTORY_USED, np.uint32(used + 1))
-    for j in range(first + ENTRY * min(freed, size - 1) - 1, first + ENTRY * place - 1, -1):
+    for j in range(first + ENTRY * min(freed, capacity - 1) - 1, first + ENTRY * place - 1, -1):
         store(words, j + ENTRY, load(words, j))
+
     store(words, first + ENTRY * place, time_s)
     store(words, first + ENTRY * place + 1, np.uint32(item & 0xFFFFFFFF))
     packed = item >> 32 | count << COUNT_SHIFT | code << WEIGHT_SHIFT
@@ -130,22 +162,24 @@ def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
     """
     width = COUNTS + half_lives_s.shape[0]
     for i in range(places.shape[0]):
-        at, time_s, weight = load(places, i) * width, load(entries, 2 * i), load(entries, 2 * i + 1)
+        at = load(places, i) * width
+        time_s = load(entries, 2 * i)
+        weight = load(entries, 2 * i + 1)
         first = load(rows, at + FIRST)
         store(rows, at + FIRST, min(first, time_s + 1) if first else time_s + 1)
         if weight == 0:
             continue
+
+        # Decay the older of the stored count and the event to the time of the newer one.
         since_s = time_s - load(rows, at + LATEST)
         store(rows, at + LATEST, max(time_s, load(rows, at + LATEST)))
         for h in range(half_lives_s.shape[0]):
-            left, count = (
-                np.exp2(-abs(since_s) / load(half_lives_s, h)),
-                load(rows, at + COUNTS + h),
-            )
+            decay = np.exp2(-abs(since_s) / load(half_lives_s, h))
+            count = load(rows, at + COUNTS + h)
             store(
                 rows,
                 at + COUNTS + h,
-                count * left + weight if since_s > 0 else count + weight * left,
+                count * decay + weight if since_s > 0 else count + weight * decay,
             )
 
 
@@ -156,16 +190,21 @@ def keep_best(rows: F64, width: Int, places: I64, entries: F64, may_fall: Int) -
     may_fall: 1 if an item's score replaces its higher one, or else 0.
     """
     for i in range(places.shape[0]):
-        at, item, score = load(places, i) * width, load(entries, 2 * i), load(entries, 2 * i + 1)
-        lowest = at
+        at = load(places, i) * width
+        item = load(entries, 2 * i)
+        score = load(entries, 2 * i + 1)
+
+        # The target is the item's own pair, or else the first empty pair, or else the lowest score.
+        target = at
         for j in range(at, at + width, 2):
-            own = load(rows, j)
-            if own == item or own == 0:
-                lowest = j
+            stored_item = load(rows, j)
+            if stored_item == item or stored_item == 0:
+                target = j
                 break
-            if load(rows, j + 1) < load(rows, lowest + 1):
-                lowest = j
-        is_replaced = may_fall != 0 and load(rows, lowest) == item
-        if is_replaced or load(rows, lowest) == 0 or load(rows, lowest + 1) < score:
-            store(rows, lowest, item)
-            store(rows, lowest + 1, score)
+            if load(rows, j + 1) < load(rows, target + 1):
+                target = j
+
+        is_replaced = may_fall != 0 and load(rows, target) == item
+        if is_replaced or load(rows, target) == 0 or load(rows, target + 1) < score:
+            store(rows, target, item)
+            store(rows, target + 1, score)

@@ -26,11 +26,16 @@ _Out = tuple[I64, I64, F32]
 def _write_pair(
     out: _Out, at: Int, first: Int, second: Int, distance: Int, weight: np.float32
 ) -> Int:
-    """Write the entries for two items of one user from the index `at` on, and return the next index."""
+    """Write the entries for two items of one user from the index `at` on, and return the next index.
+
+    `first` enters the "before" list of `second` with weight / sqrt(distance). If they are at most AFTER apart,
+    `second` also enters the "after" list of `first` with weight / distance.
+    """
     lists, others, weights = out
     store(lists, at, 2 * second + 1)
     store(others, at, first)
     store(weights, at, np.float32(weight / math.sqrt(distance)))
+
     if distance > AFTER:
         return at + 1
     store(lists, at + 1, 2 * first)
@@ -55,32 +60,44 @@ def find_pairs(
 
     A late event is also paired with the items after it, unless its own item is among them, as in a replay.
 
-    users: Each event's row in `histories`. events: Their history entries, uint32[n * 3].
+    users: Each event's row in `histories`.
+    events: Their history entries, uint32[n * 3].
     earlier: Receives the history before each of the first events, as many as fit.
     lists, others, weights: Receive the pairs, and need 2 * n * (AFTER + BEFORE) elements. A list is twice its
         item's identity, plus 1 for the items that came before it.
     """
-    pairs, out = np.int64(0), (lists, others, weights)
+    pairs = np.int64(0)
+    out = (lists, others, weights)
     for i in range(users.shape[0]):
-        at, item = load(users, i) * width, identity_at(events, ENTRY * i)
+        history_at = load(users, i) * width
+        item = identity_at(events, ENTRY * i)
         if (i + 1) * width <= earlier.shape[0]:
             for j in range(width):
-                store(earlier, i * width + j, load(histories, at + j))
-        distance, later, is_new, weight = np.int64(0), np.int64(0), True, load(event_weights, i)
-        for j in range(np.int64(load(histories, at + HISTORY_USED))):
-            entry = at + HISTORY_HEAD + ENTRY * j
+                store(earlier, i * width + j, load(histories, history_at + j))
+
+        # Pair the item with earlier ones. A history is sorted newest first, and an entry's first word is its
+        # time.
+        distance = np.int64(0)
+        later_items = np.int64(0)
+        is_new = True
+        weight = load(event_weights, i)
+        for j in range(np.int64(load(histories, history_at + HISTORY_USED))):
+            entry = history_at + HISTORY_HEAD + ENTRY * j
             other = identity_at(histories, entry)
             if other == item:
                 is_new = load(histories, entry) < load(events, ENTRY * i)
             elif load(histories, entry) > load(events, ENTRY * i):
-                later += 1
+                later_items += 1
             elif distance < BEFORE:
                 distance += 1
                 pairs = np.int64(_write_pair(out, pairs, other, item, distance, weight))
+
+        # Pair a late event with the nearest later items.
         # If a full history has only later items, their distance is unknown.
-        if is_new and HISTORY_HEAD + ENTRY * later < width:
-            for j in range(max(int(later) - BEFORE, 0), later):
-                other = identity_at(histories, at + HISTORY_HEAD + ENTRY * j)
-                pairs = np.int64(_write_pair(out, pairs, item, other, later - j, weight))
-        add_entry(histories, at, width, events, ENTRY * i)
+        if is_new and HISTORY_HEAD + ENTRY * later_items < width:
+            for j in range(max(int(later_items) - BEFORE, 0), later_items):
+                other = identity_at(histories, history_at + HISTORY_HEAD + ENTRY * j)
+                pairs = np.int64(_write_pair(out, pairs, item, other, later_items - j, weight))
+
+        add_entry(histories, history_at, width, events, ENTRY * i)
     return pairs
