@@ -49,22 +49,19 @@ class HeartbeatHandler:
         """Record a worker's heartbeat and return its desired state. Raises JobBusyError."""
         job = self._job
         self._check_not_replaced()
-        # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
-        is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
-        is_current &= heartbeat.worker < job.fleet.workers  # else it is being added or removed
-        if not is_current or not job.compatibility.check_process(
-            f"worker {heartbeat.worker}", heartbeat
-        ):
+        if not self._accepts_worker(heartbeat):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
-        before = job.members.last_heartbeat(heartbeat.worker)
+
+        previous = job.members.last_heartbeat(heartbeat.worker)
         job.sample.record(heartbeat)  # first, because the next line may wake a checkpoint
         job.members.record(heartbeat)
         if heartbeat.suspects:
             self._supervisor.report_unresponsive(
-                s for s in heartbeat.suspects if job.leaders.leader_of(s) is not None
+                shard for shard in heartbeat.suspects if job.leaders.leader_of(shard) is not None
             )
-        if before is None or before.process != heartbeat.process:
+        if previous is None or previous.process != heartbeat.process:
             job.lifecycle.woken.set()
+
         # The order matters: a rollback revokes assignments before it publishes its leaders. Otherwise a worker could get
         # the new leaders with its old assignment, which lacks the ranges to skip.
         routing_table = job.leaders.routing_table
@@ -72,6 +69,7 @@ class HeartbeatHandler:
         if assignment is not None and assignment.generation == heartbeat.generation:
             # The worker already has these, and they may be large.
             assignment = replace(assignment, state=None, retired={})
+
         return DesiredWorkerState(
             routing_table,
             assignment=assignment,
@@ -92,6 +90,7 @@ class HeartbeatHandler:
             # Without leaders to follow, the replica never becomes ready.
             empty = RoutingTable(routing_table.version, (None,) * routing_table.shard_count)
             return DesiredReplicaState(empty, stop=self.ending)
+
         job.members.record_replica(heartbeat)
         deletions = job.deletions.current
         return DesiredReplicaState(
@@ -107,6 +106,16 @@ class HeartbeatHandler:
             other_checkpoints=job.publishing.others,
             deletions=deletions if deletions.version > heartbeat.deletions_version else None,
         )
+
+    def _accepts_worker(self, heartbeat: WorkerHeartbeat) -> bool:
+        """Return whether a heartbeat comes from a current worker that runs the job's code."""
+        job = self._job
+        # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
+        is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
+        is_member = heartbeat.worker < job.fleet.workers  # else it is being added or removed
+        if not (is_current and is_member):
+            return False
+        return job.compatibility.check_process(f"worker {heartbeat.worker}", heartbeat)
 
     def _check_not_replaced(self) -> None:
         if self._job.lifecycle.replaced is not None:

@@ -49,13 +49,16 @@ class RunningOperation(WaitReporter):
         self._clock = clock
         self._notify = notify
         self._since_us = clock.now_us()
+
         self._cancel_lock = threading.Lock()
         self._is_changing = False
-        self._cancelled: str | None = None
+        self._cancelled: str | None = None  # the reason
+
+        # The current wait, with and without its progress text.
         self._waits_for: str | None = None
         self._wait_reason: str | None = None
         self._waits_since_s = 0.0
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # the reasons that have been logged
         self.ended = threading.Event()
 
     def report_waiting(self, what: str, now: str = "") -> None:
@@ -161,19 +164,21 @@ class OperationTracker:
 
         Raises JobBusyError if the lock is not free within `timeout_s`, or OperationCancelledError.
         """
-        by_s = self._clock.monotonic_s() + timeout_s
+        deadline_s = self._clock.monotonic_s() + timeout_s
         while not self.turn.acquire(timeout=_POLL_S):
             holder = self._holder
-            if self._clock.monotonic_s() >= by_s:
+            if self._clock.monotonic_s() >= deadline_s:
                 raise _busy_error(holder, operation.name)
             operation.report_waiting(f"{_operation_name(holder)} to end")
+
         self._holder = operation
         self.state = state
         try:
             operation.end_wait()
             yield
         finally:
-            self._holder = self.state = None
+            self._holder = None
+            self.state = None
             self.turn.release()
 
     def cancel(self, name: str | None = None) -> Operation:
@@ -182,24 +187,25 @@ class OperationTracker:
         Raises SpecError if there is no clear match, or JobBusyError if it is already changing the job.
         """
         with self._lock:
-            found = list(self._in_flight)
-        chosen = [operation for operation in found if name in (None, operation.name)]
-        names = ", ".join(repr(operation.name) for operation in found)
-        if not found:
+            running = list(self._in_flight)
+        matching = [operation for operation in running if name in (None, operation.name)]
+        names = ", ".join(repr(operation.name) for operation in running)
+        if not running:
             raise SpecError("there is no operation in progress to cancel")
-        if not chosen:
+        if not matching:
             raise SpecError(f"no operation {name!r} is in progress; in progress: {names}")
-        if name is None and len(chosen) > 1:
+        if name is None and len(matching) > 1:
             raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
-        operation = chosen[-1]
-        seen = operation.to_report()
+
+        operation = matching[-1]
+        report = operation.to_report()
         if not operation.cancel("by an operator"):
             raise JobBusyError(
                 f"{operation.name} is already changing the job, so it can no longer be canceled; it will run "
                 "to completion"
             )
         operation.ended.wait(_ENDED_S)
-        return seen
+        return report
 
 
 def _operation_name(holder: RunningOperation | None) -> str:

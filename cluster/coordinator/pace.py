@@ -25,7 +25,9 @@ _ALWAYS_MERGED = 4
 
 def heartbeat_interval_s(workers: int) -> float:
     """Return the time between two regular heartbeats of a worker."""
-    return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S) if is_throttled(workers) else BEAT_S
+    if not is_throttled(workers):
+        return BEAT_S
+    return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S)
 
 
 def is_throttled(workers: int) -> bool:
@@ -35,9 +37,9 @@ def is_throttled(workers: int) -> bool:
 
 def heartbeat_scan_interval_s(workers: int) -> float:
     """Return the minimum interval between scans of all worker heartbeats, in seconds."""
-    return (
-        min(heartbeat_interval_s(workers) / 2, _LONGEST_REVIEW_S) if is_throttled(workers) else 0.0
-    )
+    if not is_throttled(workers):
+        return 0.0
+    return min(heartbeat_interval_s(workers) / 2, _LONGEST_REVIEW_S)
 
 
 def shard_poll_interval_s(shards: int) -> float:
@@ -52,11 +54,9 @@ def max_metrics_age_s(workers: int) -> float:
 
 def checkpoint_interval_s(workers: int, wanted_s: float) -> float:
     """Return the checkpoint interval in seconds: `wanted_s`, or longer if the job has many workers."""
-    return (
-        max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_interval_s(workers))
-        if is_throttled(workers)
-        else wanted_s
-    )
+    if not is_throttled(workers):
+        return wanted_s
+    return max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_interval_s(workers))
 
 
 def seal_interval_s(shards: int, sync_interval_s: float) -> float:

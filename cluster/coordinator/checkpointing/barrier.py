@@ -23,67 +23,69 @@ _POLL_S = 0.1
 
 @contextmanager
 def paused_workers(
-    job: CoordinatorContext, what: str, deadline_s: float, requested: WaitReporter = NO_REPORTER
+    job: CoordinatorContext, what: str, deadline_s: float, reporter: WaitReporter = NO_REPORTER
 ) -> Iterator[None]:
     """Pause training for the duration of the context, with all shards at the same stream offsets.
 
     1. Tell the workers to pause.
     2. Wait until every live worker confirms.
     3. If the shards' offsets differ, a replaced shard is behind: let the workers resend the missing updates,
-    and start over. Workers that an operator paused also resend them, but train no further.
+       and start over. Workers that an operator paused also resend them, but train no further.
     4. Resume the workers, even after an error.
 
-    `what` prefixes error messages, and `requested` is told what the pause is waiting for. Raises JobBusyError
+    `what` prefixes error messages, and `reporter` is told what the pause is waiting for. Raises JobBusyError
     after `deadline_s`, or OperationCancelledError; the workers then continue as before.
     """
-    by_s = job.clock.monotonic_s() + deadline_s
+    give_up_at_s = job.clock.monotonic_s() + deadline_s
     while True:
         crash_point("barrier.request")
         number = job.barrier.request_pause()
         job.fleet.request_heartbeat()
         try:
             crash_point("barrier.wait")
-            _wait_until_paused(job, number, what, by_s, requested)
+            _wait_until_paused(job, number, what, give_up_at_s, reporter)
             crash_point("barrier.check_offsets")
-            if _are_offsets_aligned(job, what, by_s, requested):
-                requested.end_wait()
+            if _are_offsets_aligned(job, what, give_up_at_s, reporter):
+                reporter.end_wait()
                 yield
                 return
         finally:
             crash_point("barrier.release")
             job.barrier.release_pause()
             job.fleet.request_heartbeat()
-        if job.clock.monotonic_s() >= by_s:
+
+        if job.clock.monotonic_s() >= give_up_at_s:
             raise JobBusyError(
                 f"{what}: the shards are still at different stream offsets after {deadline_s:g} s, "
                 "because a replaced shard has not caught up; check the job's status and try again"
             )
-        requested.report_waiting("a replaced shard to catch up")
+        reporter.report_waiting("a replaced shard to catch up")
         if job.lifecycle.stopped.wait(_LEARN_S):
             raise JobBusyError(f"{what}: the coordinator has stopped; check the job's status")
 
 
 def _wait_until_paused(
-    job: CoordinatorContext, number: int, what: str, by_s: float, requested: WaitReporter
+    job: CoordinatorContext, number: int, what: str, give_up_at_s: float, reporter: WaitReporter
 ) -> None:
     while True:
         missing = _unpaused_workers(job, number)
         if not missing:
             return
-        left_s = by_s - job.clock.monotonic_s()
-        if left_s <= 0 or job.lifecycle.stopped.is_set():
-            listed = ", ".join(map(str, missing))
+
+        listed = ", ".join(map(str, missing))
+        remaining_s = give_up_at_s - job.clock.monotonic_s()
+        if remaining_s <= 0 or job.lifecycle.stopped.is_set():
             raise JobBusyError(
                 f"{what}: worker(s) {listed} did not pause in time; check the job's status and try again"
             )
-        requested.report_waiting(f"worker(s) {', '.join(map(str, missing))} to pause")
+        reporter.report_waiting(f"worker(s) {listed} to pause")
         # A dead worker sends no heartbeat, so poll too.
-        job.members.wait_for(lambda: not _unpaused_workers(job, number), min(left_s, _POLL_S))
+        job.members.wait_for(lambda: not _unpaused_workers(job, number), min(remaining_s, _POLL_S))
 
 
 def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
     """Return the live workers that have not yet confirmed the pause request `number`."""
-    found = []
+    unpaused = []
     for worker in range(job.fleet.workers):
         process = job.fleet.worker_process(worker)
         heartbeat = job.members.last_heartbeat(worker)
@@ -94,28 +96,33 @@ def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
             # from an earlier coordinator.
             continue
         if heartbeat is None or (heartbeat.barrier != number and heartbeat.phase != "failed"):
-            found.append(worker)
-    return found
+            unpaused.append(worker)
+    return unpaused
 
 
 def _are_offsets_aligned(
-    job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter
+    job: CoordinatorContext, what: str, give_up_at_s: float, reporter: WaitReporter
 ) -> bool:
-    """Record the shards' count, and return whether their offsets agree. Raises JobBusyError if a shard has no leader."""
+    """Return whether the shards' offsets agree, and record how many examples they have applied.
+
+    Raises JobBusyError if a shard has no leader.
+    """
     while not job.leaders.wait_for_leaders(_POLL_S):
-        if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
+        if job.clock.monotonic_s() >= give_up_at_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: a shard has no leader; check the job's status")
-        requested.report_waiting("every shard to have a leader")
+        reporter.report_waiting("every shard to have a leader")
+
     polled_s = job.clock.monotonic_s()
-    answers = job.fanout.call_all(
+    responses = job.fanout.call_all(
         "report its position",
         job.leaders.by_shard(),
         lambda _, led: led.instance.port.hello(),
         _CALL_TIMEOUT_S,
     )
-    if answers.errors:
+    if responses.errors:
         return False
-    examples = max((status.examples for status in answers.results.values()), default=0)
+
+    examples = max((status.examples for status in responses.results.values()), default=0)
     job.members.record_applied(examples, polled_s, is_paused=True)
-    positions = [status.positions for status in answers.results.values()]
+    positions = [status.positions for status in responses.results.values()]
     return all(position == positions[0] for position in positions)

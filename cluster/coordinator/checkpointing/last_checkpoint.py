@@ -53,7 +53,7 @@ class LastCheckpoint:
         self._checkpoints = checkpoints
         self._training = training
 
-    def commit(self, requested: WaitReporter, *, to_end: bool) -> None:
+    def commit(self, reporter: WaitReporter, *, to_end: bool) -> None:
         """Commit the final checkpoint, with all shards at the same stream offsets if possible.
 
         1. If the stream has ended, record the current shard leaders.
@@ -65,43 +65,55 @@ class LastCheckpoint:
         Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
         job = self._job
+        # The routing table's version at the end of the stream, or None while training continues.
         finished = self._training.finished_version
         # After a reassignment, a finished job looks unfinished until its workers report again.
         had_ended = self._training.last_finished_version == job.leaders.routing_table.version
-        retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished or had_ended else 0.0
-        by_s = job.clock.monotonic_s() + retrain_s
+        if to_end:
+            retrain_s = _RETRAIN_TO_END_S
+        elif finished or had_ended:
+            retrain_s = _RETRAIN_S
+        else:
+            retrain_s = 0.0
+        deadline_s = job.clock.monotonic_s() + retrain_s
+
         try:
             for _ in range(_ATTEMPTS):
                 crash_point("last_checkpoint.wait")
                 if finished != job.leaders.routing_table.version:
-                    finished = self._wait_until_done(by_s, requested)
+                    finished = self._wait_until_done(deadline_s, reporter)
+
                 crash_point("last_checkpoint.pause")
-                with paused_workers(job, "stopping", _BARRIER_S, requested):
+                with paused_workers(job, "stopping", _BARRIER_S, reporter):
                     crash_point("last_checkpoint.commit")
                     if not self._try_commit(whole=True):
                         continue
+
                     crash_point("last_checkpoint.check_leaders")
                     self.holds_all = (
                         finished == job.leaders.routing_table.version
                         and job.lifecycle.replaced is None
                     )
-                    if self.holds_all or self._should_stop(by_s):
+                    if self.holds_all or self._should_stop(deadline_s):
                         self._end_workers()
                         return
         except JobBusyError as error:
             job.notify(f"{error}; saving the current state")
         self._try_commit(whole=False)
 
-    def _wait_until_done(self, by_s: float, requested: WaitReporter) -> tuple[int, int] | None:
-        while (finished := self._training.finished_version) is None and not self._should_stop(by_s):
-            requested.report_waiting("workers to train a replaced shard to the end of the stream")
+    def _wait_until_done(self, deadline_s: float, reporter: WaitReporter) -> tuple[int, int] | None:
+        """Wait for the end of the stream. Return the routing table's version, or None on giving up."""
+        while True:
+            finished = self._training.finished_version
+            if finished is not None or self._should_stop(deadline_s):
+                return finished
+            reporter.report_waiting("workers to train a replaced shard to the end of the stream")
             self._job.members.wait_for_heartbeat(_PAUSE_S)
-        return finished
 
-    def _should_stop(self, by_s: float) -> bool:
+    def _should_stop(self, deadline_s: float) -> bool:
         job = self._job
         return (
-            job.clock.monotonic_s() >= by_s
+            job.clock.monotonic_s() >= deadline_s
             or job.lifecycle.stopped.is_set()
             or self._training.failed_heartbeat is not None
         )

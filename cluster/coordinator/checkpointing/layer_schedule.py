@@ -32,10 +32,13 @@ class LayerSchedule:
 
         milestone: A value that changes whenever replicas need the layers at once.
         """
-        if now_s < self._due_s and milestone == self._milestone:
-            if self._early_syncs <= 0 or examples <= _GROWTH * self._examples:
+        is_due = now_s >= self._due_s or milestone != self._milestone
+        if not is_due:
+            has_grown = examples > _GROWTH * self._examples
+            if not has_grown or self._early_syncs <= 0:
                 return False
             self._early_syncs -= 1
+
         self._due_s = now_s + self._interval_s
         self._examples = examples
         self._milestone = milestone
@@ -64,6 +67,7 @@ class ReplayTracker:
             self._has_caught_up = False
             self._target_examples = max(counts)
             self._routing_version = routing_version
+
         # A replay skips deleted users, so equal offsets need not give equal counts.
         is_aligned = all(leader.positions == leaders[0].positions for leader in leaders)
         self._has_caught_up |= is_aligned or min(counts) >= self._target_examples

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 
-_BY_PLACE = (
+_MATCHED_BY_ORDER = (
     "this store has no feature names yet, so features are matched by their order in the job file, "
     "which must be unchanged; the names are stored from now on"
 )
@@ -38,7 +38,8 @@ _BY_PLACE = (
 class Recovery:
     """The checkpoint from which a job resumes. `manifest` is None for a new model.
 
-    chains: Each shard's checkpoint files. newest: The highest model version ever used.
+    chains: Each shard's checkpoint files.
+    newest: The highest model version ever used.
     is_new: The checkpoint is not the store's newest, so it is committed at once and shards must be restored.
     messages: The notes and warnings about a change of the model.
     """
@@ -77,9 +78,11 @@ def adapt_plan_to_checkpoint(
 
         fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
         return FittedPlan(fitted, start.reported, start)
+
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
     fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))
+
     notes = list[str]()
     shards = len(stored.shards)
     if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
@@ -89,15 +92,16 @@ def adapt_plan_to_checkpoint(
             f"starts with {shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
         )
         fitted = replace(fitted, shards=fitted.shard_specs(shards))
-    before = stored.description.features
-    now = fitted.shards[0].features
-    listed = plan.shards[0].features
-    if now is None or listed is None:
+
+    stored_features = stored.description.features
+    features = fitted.shards[0].features
+    listed_features = plan.shards[0].features
+    if features is None or listed_features is None:
         return FittedPlan(fitted, tuple(notes))
-    if before is None:
-        return FittedPlan(fitted, (*notes, _BY_PLACE), rows=stored.rows)
-    in_file = [feature.name for feature in listed]
-    changes = (*notes, *describe_changes(before, now, in_file, wanted.reset))
+    if stored_features is None:
+        return FittedPlan(fitted, (*notes, _MATCHED_BY_ORDER), rows=stored.rows)
+    listed_names = [feature.name for feature in listed_features]
+    changes = (*notes, *describe_changes(stored_features, features, listed_names, wanted.reset))
     return FittedPlan(fitted, changes, rows=stored.rows)
 
 
@@ -151,8 +155,11 @@ def plan_recovery(
     specs = plan.shards
     if start is not None:
         store.make_restorer().check(specs, wanted)
-        begun = store.write_warm_start(start)
-        return Recovery(specs, begun.shards, begun, begun.at.epoch, is_new=True)
+        first_checkpoint = store.write_warm_start(start)
+        return Recovery(
+            specs, first_checkpoint.shards, first_checkpoint, first_checkpoint.at.epoch, is_new=True
+        )
+
     with store.open_catalog() as catalog:
         stored = catalog.take_inventory().newest_manifest
     if successor:

@@ -24,6 +24,7 @@ class SavingBudget:
 
     def __init__(self, longest_s: float) -> None:
         self._longest_s = longest_s
+        # The total training time in the last heartbeat, by worker number and process.
         self._reported_s: dict[tuple[int, str], float] = {}
         self.spend(0, 0.0)
 
@@ -35,14 +36,15 @@ class SavingBudget:
 
     def allows_checkpoint(self, heartbeats: Iterable[WorkerHeartbeat], now_s: float) -> bool:
         """Count the training time in the workers' latest heartbeats, and return whether to save now."""
-        before = self._reported_s
+        previous_s = self._reported_s
         self._reported_s = {}
         for heartbeat in heartbeats:
             key = heartbeat.worker, heartbeat.process
             total_s = sum(heartbeat.stages.get(stage, 0.0) for stage in ("pull", "compute", "push"))
-            self._training_s += total_s - before.get(key, total_s)
+            self._training_s += total_s - previous_s.get(key, total_s)
             self._reported_s[key] = total_s
+
         wall_s = now_s - self._began_s
-        earned = self._training_s * _BYTES_PER_TRAINING_S + wall_s * _BYTES_PER_WALL_S
+        earned_bytes = self._training_s * _BYTES_PER_TRAINING_S + wall_s * _BYTES_PER_WALL_S
         is_overdue = wall_s >= min(self._training_s + _IDLE_S, self._longest_s)
-        return earned >= self._spent_bytes or is_overdue
+        return earned_bytes >= self._spent_bytes or is_overdue

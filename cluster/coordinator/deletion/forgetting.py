@@ -28,17 +28,17 @@ def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bo
     """Save a deletion. Return whether the shards and reachable replicas have completed it within `wait_s`."""
     job.deletions.change(lambda deletions: deletions.with_ids(ids))
     version = job.deletions.current.version
-    by_s = job.clock.monotonic_s() + wait_s
+    deadline_s = job.clock.monotonic_s() + wait_s
     job.fleet.request_heartbeat()
 
     def is_incomplete() -> bool:
         pending = job.deletions.current.pending
-        beats = job.members.replica_heartbeats(HEARD_WITHIN_S)
+        heartbeats = job.members.replica_heartbeats(HEARD_WITHIN_S)
         is_pending = any(is_among(ids[name], pending[name]).any() for name in pending.keys() & ids)
-        return is_pending or any(beat.deletions_version < version for beat in beats)
+        return is_pending or any(heartbeat.deletions_version < version for heartbeat in heartbeats)
 
     while is_incomplete():
-        if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.wait(_POLL_S):
+        if job.clock.monotonic_s() >= deadline_s or job.lifecycle.stopped.wait(_POLL_S):
             return False
     return True
 
@@ -54,13 +54,15 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
     Blocking checkpoints keeps a step apart from rollbacks and resharding.
     """
     pending = job.deletions.current.pending
-    leaders = job.leaders.routing_table.version
+    routing_version = job.leaders.routing_table.version
     with checkpoints.block_checkpoints():
         call_all_leaders(job, "forget", job.deletions.send_to)  # 1
     if not may_save:
         return
+
     with paused_workers(job, "forget", _PAUSE_WORKERS_S):  # 2
         pass
+
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
     tables = [table.name for table in job.layout.specs[0].tables]
     users = deleted_fids(job.plan.examples.features, pending)
@@ -68,20 +70,21 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
     def read(table: str, fids: U64) -> list[F32]:
         return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
 
-    for names, chunks in purge_steps(users, items, tables, read):
+    for step_tables, chunks in purge_steps(users, items, tables, read):
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
-                call_all_leaders(job, "forget", methodcaller("remove", job.term, names, keys))
+                call_all_leaders(job, "forget", methodcaller("remove", job.term, step_tables, keys))
+
         with checkpoints.block_checkpoints():
             if job.lifecycle.stopped.is_set():
                 raise JobBusyError("forget: the job has stopped")
-            epoch = (
-                checkpoints.commit_all().at.epoch
-                if job.plan.store
-                else checkpoints.seal(layers=Layers.SAVED)
-            )
-            if job.leaders.routing_table.version != leaders:
-                return
-            if names == USER_TABLES:  # 4
+            if job.plan.store:
+                epoch = checkpoints.commit_all().at.epoch
+            else:
+                epoch = checkpoints.seal(layers=Layers.SAVED)
+
+            if job.leaders.routing_table.version != routing_version:
+                return  # a new leader may still have the rows
+            if step_tables == USER_TABLES:  # 4
                 job.sample.save()
                 job.deletions.change(methodcaller("with_ids", pending, epoch))

@@ -42,14 +42,16 @@ if TYPE_CHECKING:
 
 # Machines may have to be started for the new shards.
 _ROOM_S = 600.0
+# How long to wait for running leader elections.
 _REPLACED_S = 60.0
+# How long a restored process may take to become the leader.
 _LEAD_S = 60.0
 
 
 def reshard(
     coordinator: Coordinator,
     shards: int,
-    requested: WaitReporter = NO_REPORTER,
+    reporter: WaitReporter = NO_REPORTER,
     turn: Callable[[], AbstractContextManager[None]] = nullcontext,
     *,
     is_detour: bool = False,
@@ -76,18 +78,19 @@ def reshard(
     supervisor = coordinator.supervisor
     _validate_reshard(coordinator, shards, is_detour=is_detour)
     job.fleet.describe_capacity(shards)
-    current = _running_shard_count(job)
+
+    running_shards = _running_shard_count(job)
     supervisor.cancel_retirement()
     try:
         crash_point("reshard.resize")
-        job.fleet.resize(shards, _ROOM_S, requested)
-        await_checkpoint(coordinator, requested)
+        job.fleet.resize(shards, _ROOM_S, reporter)
+        await_checkpoint(coordinator, reporter)
         with turn():
-            checked = _validate_reshard(coordinator, shards, is_detour=is_detour)
-            return _reshard(coordinator, *checked, requested)
+            store, specs = _validate_reshard(coordinator, shards, is_detour=is_detour)
+            return _reshard(coordinator, store, specs, reporter)
     except BaseException:
         if job.shard_count != shards:
-            job.fleet.retire(max(current, job.shard_count))
+            job.fleet.retire(max(running_shards, job.shard_count))
         raise
     finally:
         crash_point("reshard.retire")
@@ -99,52 +102,59 @@ def _reshard(
     coordinator: Coordinator,
     store: CheckpointStore,
     specs: tuple[ShardSpec, ...],
-    requested: WaitReporter,
+    reporter: WaitReporter,
 ) -> ReshardReport:
     """Reshard the job while the operation lock is held."""
     job = coordinator.job
     shards = len(specs)
-    before = job.shard_count
+    old_shard_count = job.shard_count
     with store.compaction_canceled():
-        await_maintenance(job, store, requested)
+        await_maintenance(job, store, reporter)
+
     crash_point("reshard.pause")
     with (
         store.compaction_canceled(),  # another compaction may have started since
         store.maintenance_paused(),
-        paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),
-        coordinator.leadership.suspend_elections(_REPLACED_S, requested),
-        coordinator.checkpoints.block_checkpoints(requested),
+        paused_workers(job, "resharding", PAUSE_WORKERS_S, reporter),
+        coordinator.leadership.suspend_elections(_REPLACED_S, reporter),
+        coordinator.checkpoints.block_checkpoints(reporter),
     ):
         began_s = job.clock.monotonic_s()
         crash_point("reshard.save_present")
-        present = commit_current_state(coordinator, requested)
-        requested.mark_uncancelable()
+        present = commit_current_state(coordinator, reporter)
+
+        reporter.mark_uncancelable()
         try:
             at = Cursor(job.epochs.next_epoch(), job.store.next_generation())
             crash_point("reshard.write_bases")
             chains = store.reshard(present, shards, at)
+
             crash_point("reshard.restore")
             instances = _restore_new_shards(
-                coordinator, specs, replace(present, shards=chains), requested
+                coordinator, specs, replace(present, shards=chains), reporter
             )
+
             generation = job.store.next_generation()
             crash_point("reshard.lead")
-            led = _activate_leaders(job, instances, generation, requested)
+            leaders = _activate_leaders(job, instances, generation, reporter)
+
             crash_point("reshard.commit")
             committed = _commit_new_shards(coordinator, store, chains)
         except BaseException:
             # A process that was reused for a new shard no longer leads its old one.
-            coordinator.supervisor.report_unresponsive(range(before))
-            job.fleet.retire(before)
+            coordinator.supervisor.report_unresponsive(range(old_shard_count))
+            job.fleet.retire(old_shard_count)
             raise
+
         coordinator.checkpoints.clear_row_counts()
         job.layout.specs = specs
         crash_point("reshard.route")
-        job.leaders.replace(led)
+        job.leaders.replace(leaders)
         job.fleet.request_heartbeat()
+
     return ReshardReport(
         dry_run=False,
-        shards_before=before,
+        shards_before=old_shard_count,
         shards_after=shards,
         epoch=job.epochs.newest,
         generation=generation,
@@ -157,12 +167,12 @@ def _commit_new_shards(
     coordinator: Coordinator, store: CheckpointStore, chains: Sequence[ShardChain]
 ) -> Manifest:
     """Commit a checkpoint of the new shards. If that fails, the store keeps the old shard layout."""
-    before = store.chains
+    old_chains = store.chains
     store.replace_chains(chains)
     try:
         return coordinator.checkpoints.commit_chains()
     except BaseException:
-        store.replace_chains(before)
+        store.replace_chains(old_chains)
         raise
 
 
@@ -175,6 +185,7 @@ def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
         dry_run=True,
         shards_before=job.shard_count,
         shards_after=shards,
+        # Steps 3, 4 and 7 each take an epoch. Steps 4 and 6 each take a generation.
         epoch=job.epochs.newest + 3,
         generation=job.store.generation + 2,
         rows=0 if newest is None else sum(newest.rows.values()),
@@ -194,6 +205,7 @@ def _running_shard_count(job: CoordinatorContext) -> int:
 def _validate_reshard(
     coordinator: Coordinator, shards: int, *, is_detour: bool = False
 ) -> tuple[CheckpointStore, tuple[ShardSpec, ...]]:
+    """Return the store and the specs of the new shards. Raises SpecError."""
     job = coordinator.job
     store = job.store.require_store("resharding")
     if not 1 <= shards <= MAX_SHARDS:
@@ -217,43 +229,48 @@ def _restore_new_shards(
     coordinator: Coordinator,
     specs: Sequence[ShardSpec],
     manifest: Manifest,
-    requested: WaitReporter,
+    reporter: WaitReporter,
 ) -> list[ShardInstance]:
     """Restore the new shards, and return their instances in shard order."""
     job = coordinator.job
     leadership = coordinator.leadership
-    instances: dict[int, ShardInstance] = {}
-    for spec in specs:
-        led = job.leaders.leader_of(spec.shard)
-        found = [candidate.instance for candidate in leadership.candidates(spec.shard)]
-        if not found:
-            raise ShardUnavailableError(
-                f"shard {spec.shard} of {len(specs)}", "no process is running for this shard"
-            )
-        idle = [instance for instance in found if led is None or instance.name != led.instance.name]
-        instances[spec.shard] = (idle or found)[0]
-    answers = job.fanout.call_all(
-        "restore",
-        {
-            shard: InstanceProcess(instance, instance.process)
-            for shard, instance in instances.items()
-        },
-        lambda shard, process: leadership.restore(
-            process.instance, specs[shard], len(specs), manifest
-        ),
-        LOAD_S,
-        requested,
-        make_deadline_extender("load"),
+    instances = {
+        spec.shard: _choose_instance(coordinator, spec.shard, len(specs)) for spec in specs
+    }
+    processes = {
+        shard: InstanceProcess(instance, instance.process) for shard, instance in instances.items()
+    }
+
+    def restore(shard: int, process: InstanceProcess) -> ShardServerStatus:
+        return leadership.restore(process.instance, specs[shard], len(specs), manifest)
+
+    responses = job.fanout.call_all(
+        "restore", processes, restore, LOAD_S, reporter, make_deadline_extender("load")
     )
-    answers.raise_first_error()
+    responses.raise_first_error()
     return [instances[spec.shard] for spec in specs]
+
+
+def _choose_instance(coordinator: Coordinator, shard: int, shard_count: int) -> ShardInstance:
+    """Choose the instance for a new shard, preferably one that does not lead the old shard."""
+    old_leader = coordinator.job.leaders.leader_of(shard)
+    instances = [candidate.instance for candidate in coordinator.leadership.candidates(shard)]
+    if not instances:
+        raise ShardUnavailableError(
+            f"shard {shard} of {shard_count}", "no process is running for this shard"
+        )
+
+    for instance in instances:
+        if old_leader is None or instance.name != old_leader.instance.name:
+            return instance
+    return instances[0]
 
 
 def _activate_leaders(
     job: CoordinatorContext,
     instances: Sequence[ShardInstance],
     generation: int,
-    requested: WaitReporter,
+    reporter: WaitReporter,
 ) -> list[ShardLeader]:
     epoch = job.epochs.newest
 
@@ -262,18 +279,13 @@ def _activate_leaders(
         job.deletions.send_to(process.instance.port)
         return status
 
-    answers = job.fanout.call_all(
-        "lead",
-        {
-            shard: InstanceProcess(instance, instance.process)
-            for shard, instance in enumerate(instances)
-        },
-        lead,
-        _LEAD_S,
-        requested,
-    )
-    answers.raise_first_error()
+    processes = {
+        shard: InstanceProcess(instance, instance.process)
+        for shard, instance in enumerate(instances)
+    }
+    responses = job.fanout.call_all("lead", processes, lead, _LEAD_S, reporter)
+    responses.raise_first_error()
     return [
         ShardLeader(Leader(shard, status.address, generation), instances[shard], status.process)
-        for shard, status in sorted(answers.results.items())
+        for shard, status in sorted(responses.results.items())
     ]

@@ -29,7 +29,7 @@ _FEWEST = 100
 # No partitions are assigned during an attempt, so it gives up soon, and backs off.
 _WAIT_S = 5.0
 _LONGEST_RETRY_S = 600.0
-_WHAT = "moving the offsets of deleted input files"
+_OPERATION = "moving the offsets of deleted input files"
 
 
 class OffsetRetirement:
@@ -43,11 +43,11 @@ class OffsetRetirement:
 
     def step(self, listed: set[str]) -> bool:
         """Retire or restore offsets if that is due. Return whether assigning the `listed` partitions must wait."""
-        coordinator = self._coordinator
         job = self._job
         newest = self._job.store.newest
         if newest is None or not listed or job.clock.monotonic_s() < self._next_s:
             return False
+
         # A replay with delayed labels needs the offsets to delete its served values.
         is_due = (
             job.plan.train.delay is None
@@ -57,38 +57,48 @@ class OffsetRetirement:
             return False
         if not job.leaders.routing_table.has_all_leaders:
             return True
+
         try:
-            coordinator.checkpoints.commit()  # workers must not pause for a store that is down
-            with (
-                coordinator.operations.track(_WHAT) as requested,
-                coordinator.operations.hold_operation_lock(requested, None, timeout_s=_WAIT_S),
-                paused_workers(job, _WHAT, _WAIT_S, requested),
-                coordinator.leadership.suspend_elections(_WAIT_S, requested),
-                coordinator.checkpoints.block_checkpoints(requested),
-            ):
-                present = commit_current_state(coordinator, requested)
-                target = self._write_rollback_target(present, listed)
-                switch_to_checkpoint(
-                    coordinator, target, present, job.ownership.skips, None, requested
-                )
+            # Commit first, because workers must not pause for a store that is down.
+            self._coordinator.checkpoints.commit()
+            self._move_offsets(listed)
         except PsError as error:
             self._next_s = job.clock.monotonic_s() + self._retry_s
             self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
             if not isinstance(error, OperationCancelledError):
                 raise
             return False
+
         self._retry_s = _WAIT_S
         job.lifecycle.woken.set()
         return True
 
+    def _move_offsets(self, listed: set[str]) -> None:
+        """Pause the job, and switch to a checkpoint that differs only in its offsets."""
+        coordinator = self._coordinator
+        job = self._job
+        with (
+            coordinator.operations.track(_OPERATION) as operation,
+            coordinator.operations.hold_operation_lock(operation, None, timeout_s=_WAIT_S),
+            paused_workers(job, _OPERATION, _WAIT_S, operation),
+            coordinator.leadership.suspend_elections(_WAIT_S, operation),
+            coordinator.checkpoints.block_checkpoints(operation),
+        ):
+            present = commit_current_state(coordinator, operation)
+            target = self._write_rollback_target(present, listed)
+            switch_to_checkpoint(coordinator, target, present, job.ownership.skips, None, operation)
+
     def _write_rollback_target(self, present: Manifest, listed: set[str]) -> Manifest:
         """Write the retired offsets, and return a rollback target that has their sums instead."""
-        store = self._job.store.require_store(_WHAT)
+        store = self._job.store.require_store(_OPERATION)
         state = self._job.members.merged_state()
         file = retired_offsets_name(store.next_generation())
+
         positions = Counter(load_retired_offsets(store.location, present.positions))
         retired = {name: positions.pop(name) for name in _unlisted_partitions(positions, listed)}
         write_retired_offsets(store.location, file, retired)
+
+        # One partition per pass, named after the file, holds the sum of the retired offsets.
         for name, offset in retired.items():
             positions[partition_name_in_pass(file, pass_number(name))] += offset
         worker = present.worker if state is None else state.without_partitions(retired).encode()

@@ -48,29 +48,31 @@ if TYPE_CHECKING:
     from trilith.ps.server.port import RollbackResult, ShardPort
     from trilith.ps.store.manifest import Manifest, Skips
 
+# How long to wait for running leader elections.
 _REPLACED_S = 60.0
+# How long to retry the commit during a store outage.
 _COMMIT_S = 60.0
 _RETRY_S = 0.5
 
 
 def prepare_rollback(
-    coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter
+    coordinator: Coordinator, epoch: int, skips: Skips, reporter: WaitReporter
 ) -> None:
     """Validate a rollback and wait for the store, without blocking other operations.
 
     The shards read the whole checkpoint. An error at this point leaves them untouched, whereas a later error
     makes all of them reload.
     """
-    requested.report_waiting("the store")
+    reporter.report_waiting("the store")
     with _validate_rollback(coordinator.job, epoch, skips) as (target, _):
         # The rollback waits for a leader that is being replaced.
         with suppress(ShardUnavailableError, NotLeadingError):
-            _compare_with_checkpoint(coordinator.job, target, requested)
-        await_checkpoint(coordinator, requested)
+            _compare_with_checkpoint(coordinator.job, target, reporter)
+        await_checkpoint(coordinator, reporter)
 
 
 def roll_back(
-    coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter = NO_REPORTER
+    coordinator: Coordinator, epoch: int, skips: Skips, reporter: WaitReporter = NO_REPORTER
 ) -> RollbackReport:
     """Roll the model back to a checkpoint, and replay the stream from that checkpoint's offsets.
 
@@ -90,15 +92,15 @@ def roll_back(
     """
     job = coordinator.job
     with (
-        _validate_rollback(job, epoch, skips, job.notify) as (target, left_out),
-        _use_checkpoint_layout(coordinator, target, requested),
+        _validate_rollback(job, epoch, skips, job.notify) as (target, all_skips),
+        _use_checkpoint_layout(coordinator, target, reporter),
     ):
-        return _roll_back(coordinator, target, left_out, requested)
+        return _roll_back(coordinator, target, all_skips, reporter)
 
 
 @contextmanager
 def _use_checkpoint_layout(
-    coordinator: Coordinator, target: Manifest, requested: WaitReporter
+    coordinator: Coordinator, target: Manifest, reporter: WaitReporter
 ) -> Iterator[None]:
     """Give the job the checkpoint's number of shards within the context, if the checkpoint needs them.
 
@@ -109,16 +111,17 @@ def _use_checkpoint_layout(
     if target.aligned or len(target.shards) == shards:
         yield
         return
+
     job.notify(
         f"checkpoint {target.at.epoch} has {len(target.shards)} shards at different stream offsets, so "
         f"the job reshards to {len(target.shards)}, rolls back, and returns to {shards}"
     )
-    reshard(coordinator, len(target.shards), requested, is_detour=True)
+    reshard(coordinator, len(target.shards), reporter, is_detour=True)
     try:
         yield
     finally:
         try:
-            reshard(coordinator, shards, requested, is_detour=True)
+            reshard(coordinator, shards, reporter, is_detour=True)
         except PsError as error:
             job.notify(
                 f"the job continues with {job.shard_count} shards: {error}; run ps-admin reshard --shards "
@@ -127,36 +130,36 @@ def _use_checkpoint_layout(
 
 
 def _roll_back(
-    coordinator: Coordinator, target: Manifest, left_out: Skips, requested: WaitReporter
+    coordinator: Coordinator, target: Manifest, all_skips: Skips, reporter: WaitReporter
 ) -> RollbackReport:
     job = coordinator.job
-    learned_again = subtract_ranges(job.ownership.skips, left_out)
+    learned_again = subtract_ranges(job.ownership.skips, all_skips)
+
     crash_point("rollback.pause")
     with (
-        paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),
-        coordinator.leadership.suspend_elections(_REPLACED_S, requested),
-        coordinator.checkpoints.block_checkpoints(requested),
+        paused_workers(job, "rollback", PAUSE_WORKERS_S, reporter),
+        coordinator.leadership.suspend_elections(_REPLACED_S, reporter),
+        coordinator.checkpoints.block_checkpoints(reporter),
     ):
         began_s = job.clock.monotonic_s()
         crash_point("rollback.save_present")
-        present = commit_current_state(coordinator, requested)
+        present = commit_current_state(coordinator, reporter)
+
         job.deletions.prepare_return_to(target.at.epoch)
-        if subtract_ranges(left_out, job.ownership.skips):
+        newly_skipped = subtract_ranges(all_skips, job.ownership.skips)
+        if newly_skipped:
             job.sample.discard()  # the recent examples may be the bad data
+
         stage = current_stream_stage(target.positions) or "history"
-        manifest, generation, went = switch_to_checkpoint(
-            coordinator, target, present, left_out, stage, requested
+        manifest, generation, results = switch_to_checkpoint(
+            coordinator, target, present, all_skips, stage, reporter
         )
         coordinator.rolled_back = manifest
+
     job.lifecycle.woken.set()
     job.fleet.request_heartbeat()
-    left_s = coordinator.leadership.make_stall_timer(LOAD_S)
-    while (
-        not job.leaders.wait_for_leaders(_RETRY_S)
-        and left_s()
-        and not job.lifecycle.stopped.is_set()
-    ):
-        requested.report_waiting("the shards to be restored")
+    _wait_for_restores(coordinator, reporter)
+
     return RollbackReport(
         dry_run=False,
         from_epoch=present.at.epoch,
@@ -164,49 +167,65 @@ def _roll_back(
         epoch=manifest.at.epoch,
         generation=generation,
         positions=manifest.positions,
-        skips=left_out,
-        rows_changed=sum(result.rows_changed for result in went),
-        rows_removed=sum(result.rows_removed for result in went),
+        skips=all_skips,
+        rows_changed=sum(result.rows_changed for result in results),
+        rows_removed=sum(result.rows_removed for result in results),
         seconds=job.clock.monotonic_s() - began_s,
         learned_again=learned_again,
     )
+
+
+def _wait_for_restores(coordinator: Coordinator, reporter: WaitReporter) -> None:
+    """Wait until every shard has a leader, the restores stall, or the job stops."""
+    job = coordinator.job
+    remaining_s = coordinator.leadership.make_stall_timer(LOAD_S)
+    while not job.leaders.wait_for_leaders(_RETRY_S):
+        if not remaining_s() or job.lifecycle.stopped.is_set():
+            return
+        reporter.report_waiting("the shards to be restored")
 
 
 def switch_to_checkpoint(
     coordinator: Coordinator,
     target: Manifest,
     present: Manifest,
-    left_out: Skips,
+    all_skips: Skips,
     stage: Stage | None,
-    requested: WaitReporter,
+    reporter: WaitReporter,
 ) -> tuple[Manifest, int, list[RollbackResult]]:
     """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results."""
     job = coordinator.job
-    requested.mark_uncancelable()
+    reporter.mark_uncancelable()
     crash_point("rollback.next_generation")
     generation = job.store.next_generation()
-    ends = without_worker_state(target), without_worker_state(present)
-    newest = job.epochs.newest
+
+    target_for_shards = without_worker_state(target)
+    present_for_shards = without_worker_state(present)
+    newest_epoch = job.epochs.newest
 
     def roll_back_shard(port: ShardPort) -> RollbackResult:
-        return port.roll_back(job.term, *ends, generation, epoch=newest)
+        return port.roll_back(
+            job.term, target_for_shards, present_for_shards, generation, epoch=newest_epoch
+        )
 
     try:
         crash_point("rollback.roll_back_shards")
-        went = _call_all_leaders(job, "roll back", roll_back_shard, requested)
+        results = _call_all_leaders(job, "roll back", roll_back_shard, reporter)
         crash_point("rollback.commit")
-        manifest = _save_rollback(coordinator, target, left_out, went, requested)
+        manifest = _save_rollback(coordinator, target, all_skips, results, reporter)
     except Exception:
         # Include shards that did not respond, because their command may still arrive.
         _restore_leaders(coordinator)
         raise
+
     uneven = misaligned_in_checkpoint(target)
     crash_point("rollback.revoke_partitions")
-    job.ownership.revoke(left_out, read_worker_state(target), stage=stage, uneven=uneven)
+    job.ownership.revoke(all_skips, read_worker_state(target), stage=stage, uneven=uneven)
+
     crash_point("rollback.route")
     for shard, led in job.leaders.by_shard().items():
         job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
-    return manifest, generation, went
+    return manifest, generation, results
 
 
 def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:
@@ -216,10 +235,10 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
     """
     job = coordinator.job
-    with _validate_rollback(job, epoch, skips) as (target, left_out):
+    with _validate_rollback(job, epoch, skips) as (target, all_skips):
         coordinator.checkpoints.commit()
         present = job.store.require_store("rollback").require_checkpoint()
-        went = _compare_with_checkpoint(job, target, NO_REPORTER)
+        results = _compare_with_checkpoint(job, target, NO_REPORTER)
     return RollbackReport(
         dry_run=True,
         from_epoch=present.at.epoch,
@@ -227,20 +246,20 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
         epoch=job.epochs.newest + 1,
         generation=job.store.generation + 1,
         positions=target.positions,
-        skips=left_out,
-        rows_changed=sum(result.rows_changed for result in went),
-        rows_removed=sum(result.rows_removed for result in went),
+        skips=all_skips,
+        rows_changed=sum(result.rows_changed for result in results),
+        rows_removed=sum(result.rows_removed for result in results),
         seconds=0.0,
-        learned_again=subtract_ranges(job.ownership.skips, left_out),
+        learned_again=subtract_ranges(job.ownership.skips, all_skips),
     )
 
 
 def _compare_with_checkpoint(
-    job: CoordinatorContext, target: Manifest, requested: WaitReporter
+    job: CoordinatorContext, target: Manifest, reporter: WaitReporter
 ) -> list[RollbackResult]:
     # Only rows are compared, so their stream offsets need not agree.
-    sent = replace(without_worker_state(target), aligned=True)
-    return _call_all_leaders(job, "compare", lambda port: port.compare(sent), requested)
+    manifest = replace(without_worker_state(target), aligned=True)
+    return _call_all_leaders(job, "compare", lambda port: port.compare(manifest), reporter)
 
 
 @contextmanager
@@ -261,55 +280,60 @@ def _validate_rollback(
             f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
             "choose another checkpoint"
         )
+
     with store.maintenance.pin_checkpoint(target.at):
         intact = store.without_damage(store.manifest_at(epoch), set())
         if intact is None:
             raise NoCheckpointError(
                 f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
             )
-        left_out = merge_skip_ranges(job.plan, store, target, skips)
+        all_skips = merge_skip_ranges(job.plan, store, target, skips)
 
         review = review_change(job.plan, store.location, intact, Use.ROLL_BACK)
         for message in review.messages:
             notify(message)
-        yield review.apply_to(target, job.plan), left_out
+        yield review.apply_to(target, job.plan), all_skips
 
 
 def _call_all_leaders(
     job: CoordinatorContext,
     what: str,
-    do: Callable[[ShardPort], RollbackResult],
-    requested: WaitReporter,
+    call: Callable[[ShardPort], RollbackResult],
+    reporter: WaitReporter,
 ) -> list[RollbackResult]:
-    led = job.leaders.by_shard()
+    leaders = job.leaders.by_shard()
     extend = make_deadline_extender("load")
-    if len(led) < job.shard_count:
+    if len(leaders) < job.shard_count:
         raise ShardUnavailableError("a shard", "its leader is being replaced")
-    answers = job.fanout.call_all(
-        what, led, lambda _, leader: do(leader.instance.port), LOAD_S, requested, extend
+
+    responses = job.fanout.call_all(
+        what, leaders, lambda _, leader: call(leader.instance.port), LOAD_S, reporter, extend
     )
-    answers.raise_first_error()
-    return list(answers.results.values())
+    responses.raise_first_error()
+    return list(responses.results.values())
 
 
 def _save_rollback(
     coordinator: Coordinator,
     target: Manifest,
     skips: Skips,
-    went: list[RollbackResult],
-    requested: WaitReporter,
+    results: list[RollbackResult],
+    reporter: WaitReporter,
 ) -> Manifest:
+    """Commit the rollback as an update, or as base snapshots if a difference is too large."""
     job = coordinator.job
     checkpoints = coordinator.checkpoints
-    if not any(result.is_too_large for result in went):
+    if not any(result.is_too_large for result in results):
         return _commit(job, lambda: checkpoints.commit_all(worker=target.worker, skips=skips))
-    requested.report_waiting("new base snapshots to be written")
+
+    reporter.report_waiting("new base snapshots to be written")
     manifest = _commit_as_base_snapshots(job, target, skips)
     _restore_leaders(coordinator)
     return manifest
 
 
 def _restore_leaders(coordinator: Coordinator) -> None:
+    """Make every shard reload the newest checkpoint, in the background."""
     for shard in range(coordinator.job.shard_count):
         coordinator.job.leaders.remove_leader(shard)
         coordinator.leadership.ensure_leader(shard, may_keep=False)
@@ -317,11 +341,20 @@ def _restore_leaders(coordinator: Coordinator) -> None:
 
 def _commit_as_base_snapshots(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
     """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
-    store, damaged = job.store.require_store("rollback"), set[str]()
+    store = job.store.require_store("rollback")
+    damaged: set[str] = set()
     source = target
     convert = build_reset_filter(target, job.layout.specs)
+
+    def commit() -> Manifest:
+        epoch = job.epochs.next_epoch()
+        # The base snapshots hold all rows, so this epoch has no blocks.
+        return store.commit(
+            WrittenEpoch({}, 0, epoch, target.worker, skips, target.rows, target.event_ts_us)
+        )
+
     with store.compaction_canceled(), store.maintenance_paused():
-        before = store.chains
+        old_chains = store.chains
         chains = None
         while chains is None:
             at = Cursor(job.epochs.next_epoch(), store.next_generation())
@@ -329,27 +362,26 @@ def _commit_as_base_snapshots(job: CoordinatorContext, target: Manifest, skips: 
                 chains = store.make_restorer().reshard(source, job.shard_count, at, convert)
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
-                if (intact := store.without_damage(target, damaged)) is None:
+                intact = store.without_damage(target, damaged)
+                if intact is None:
                     raise
                 source = intact
+
         store.next_generation()  # see Restorer.reshard()
         store.replace_chains(chains)
-        kept = target.worker, skips, target.rows, target.event_ts_us
         try:
-            return _commit(
-                job, lambda: store.commit(WrittenEpoch({}, 0, job.epochs.next_epoch(), *kept))
-            )
+            return _commit(job, commit)
         except BaseException:
-            store.replace_chains(before)
+            store.replace_chains(old_chains)
             raise
 
 
 def _commit(job: CoordinatorContext, commit: Callable[[], Manifest]) -> Manifest:
     """Commit the rollback, retrying through a brief store outage so that the work is not lost."""
-    by_s = job.clock.monotonic_s() + _COMMIT_S
+    deadline_s = job.clock.monotonic_s() + _COMMIT_S
     while True:
         try:
             return commit()
         except StoreUnavailableError:
-            if job.clock.monotonic_s() > by_s or job.lifecycle.stopped.wait(_RETRY_S):
+            if job.clock.monotonic_s() > deadline_s or job.lifecycle.stopped.wait(_RETRY_S):
                 raise

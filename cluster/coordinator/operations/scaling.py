@@ -20,7 +20,7 @@ _WAIT_S = 600.0
 
 
 def scale(
-    coordinator: Coordinator, workers: int | None, copies: int | None, requested: RunningOperation
+    coordinator: Coordinator, workers: int | None, copies: int | None, operation: RunningOperation
 ) -> ScaleReport:
     """Run `workers` workers, and `copies` replicas of each part of the model. None keeps a number.
 
@@ -32,29 +32,28 @@ def scale(
     parts = coordinator.plan.serve.parts
     _check_count("workers", workers, MAX_WORKERS)
     _check_count("replicas", copies, MAX_REPLICAS)
+
     workers = workers or fleet.workers
     replicas = copies * parts if copies else fleet.replicas
     if replicas and not fleet.replicas:
         raise SpecError("this job does not serve; to add replicas, start it with trilith serve")
-    if (
-        replicas > fleet.replicas
-        and not job.publishing.is_enabled
-        and not job.publishing.checkpoint
-    ):
+    has_model_to_load = job.publishing.is_enabled or bool(job.publishing.checkpoint)
+    if replicas > fleet.replicas and not has_model_to_load:
         raise SpecError(
             "cannot add replicas while publishing is paused without a checkpoint for them to load; "
             "resume publishing first"
         )
+
     # Paused workers have no batch in flight, and have reported all their metrics.
-    pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, requested)
+    pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, operation)
     deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)
     with (
-        fleet.scaling(workers, replicas, deadline_s, requested) as commit,
-        coordinator.operations.hold_operation_lock(requested, None, timeout_s=_WAIT_S),
+        fleet.scaling(workers, replicas, deadline_s, operation) as commit,
+        coordinator.operations.hold_operation_lock(operation, None, timeout_s=_WAIT_S),
         pause if workers < fleet.workers else nullcontext(),
     ):
         job.store.renew_lease()  # partitions cannot be reassigned without the store
-        requested.mark_uncancelable()
+        operation.mark_uncancelable()
         commit()
         job.members.resize(workers, replicas)
         job.lifecycle.woken.set()

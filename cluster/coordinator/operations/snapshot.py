@@ -51,6 +51,7 @@ def create_snapshot(
     store = job.store.require_store("a snapshot")
     crash_point("snapshot.check_name")
     check_snapshot_name(store, name)
+
     with ExitStack() as pins:
         crash_point("snapshot.pause")
         with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):
@@ -71,13 +72,13 @@ def commit_current_state(
     stream offsets differ, NoCheckpointError if nothing was ever trained, or OperationCancelledError.
     """
     checkpoints = coordinator.checkpoints
-    manifest = (
-        checkpoints.commit_all(is_served=True, requested=requested)
-        if forced
-        else checkpoints.commit(whole=True, requested=requested)
-    )
+    if forced:
+        manifest: Manifest | None = checkpoints.commit_all(is_served=True, requested=requested)
+    else:
+        manifest = checkpoints.commit(whole=True, requested=requested)
     if manifest is None:
         manifest = coordinator.job.store.require_store("a checkpoint").require_checkpoint()
+
     if not manifest.aligned:
         raise JobBusyError(
             "the shards have trained up to different stream offsets at model version "
@@ -89,7 +90,7 @@ def commit_current_state(
 def list_checkpoints(store: CheckpointStore) -> list[Checkpoint]:
     """Return all checkpoints, oldest first. Raises StoreUnavailableError."""
     with store.open_catalog() as catalog:
-        return [summarize_checkpoint(point) for point in catalog.checkpoints()]
+        return [summarize_checkpoint(checkpoint) for checkpoint in catalog.checkpoints()]
 
 
 def check_snapshot_name(store: CheckpointStore, name: str) -> None:
@@ -113,7 +114,10 @@ def pin_checkpoint(store: CheckpointStore, name: str, epoch: int, clock: Clock) 
     Not every model version has a checkpoint. Raises NoCheckpointError, StoreError.
     """
     with store.open_catalog() as catalog:
-        at = next((point.at for point in catalog.checkpoints() if point.at.epoch >= epoch), None)
+        at = next(
+            (checkpoint.at for checkpoint in catalog.checkpoints() if checkpoint.at.epoch >= epoch),
+            None,
+        )
         if at is None:
             raise NoCheckpointError(
                 f"store {store.url} has no checkpoint at or after model version {epoch}; check its status"
@@ -133,8 +137,8 @@ def await_maintenance(
     job: CoordinatorContext, store: CheckpointStore, requested: WaitReporter
 ) -> None:
     """Wait for a running compaction of the store to finish. The wait can be canceled."""
-    by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
-    while store.status().compacting and job.clock.monotonic_s() < by_s:
+    deadline_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
+    while store.status().compacting and job.clock.monotonic_s() < deadline_s:
         requested.report_waiting("a compaction of the store to end")
         if job.lifecycle.stopped.wait(_POLL_S):
             break
@@ -142,18 +146,18 @@ def await_maintenance(
 
 
 def prune_store(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
-    found = store.prune(dry_run=dry_run)
+    pruned = store.prune(dry_run=dry_run)
     return PruneReport(
         dry_run=dry_run,
-        checkpoints=[at.epoch for at in found.checkpoints],
-        files=len(found.files) + len(found.leftovers),
-        bytes=found.bytes + found.leftover_bytes,
-        doubtful=found.doubtful,
+        checkpoints=[at.epoch for at in pruned.checkpoints],
+        files=len(pruned.files) + len(pruned.leftovers),
+        bytes=pruned.bytes + pruned.leftover_bytes,
+        doubtful=pruned.doubtful,
     )
 
 
 def _find_snapshot(catalog: CheckpointCatalog, name: str) -> Checkpoint:
-    for point in catalog.checkpoints():
-        if name in point.pinned_by:
-            return summarize_checkpoint(point, name)
+    for checkpoint in catalog.checkpoints():
+        if name in checkpoint.pinned_by:
+            return summarize_checkpoint(checkpoint, name)
     raise NoCheckpointError(f"the checkpoint of snapshot {name!r} was deleted in the meantime")

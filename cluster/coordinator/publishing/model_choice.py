@@ -110,9 +110,11 @@ class ServedModelSet:
         return self._followed.get(name)
 
     def is_trained_here(self, name: str) -> bool:
-        """Return whether a served model is the job's own, with its own value or another."""
+        """Return whether a served model is the job's own, even if it ranks by another value."""
         model = self._followed.get(name)
-        return name == self._job.plan.name if model is None else model.shares_replica
+        if model is None:
+            return name == self._job.plan.name
+        return model.shares_replica
 
     def read(self, source: ModelSource) -> FollowedModel:
         """Describe a model from its job file and store. Raises job-file errors and StoreError."""
@@ -163,7 +165,7 @@ class ServedModelSet:
 
     def _update_desired_models(self) -> None:
         names = {source.name for source in self.record.sources}
-        self._followed = {n: model for n, model in self._followed.items() if n in names}
+        self._followed = {name: model for name, model in self._followed.items() if name in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
         self._desired_models = ServedModels(
             version=self.record.version,
@@ -190,7 +192,9 @@ class ServedModelSet:
                 continue
             with self._lock:
                 self._followed = {**self._followed, source.name: model}
-                self.faults = {n: why for n, why in self.faults.items() if n != source.name}
+                self.faults = {
+                    name: why for name, why in self.faults.items() if name != source.name
+                }
             has_new = True
         return has_new
 

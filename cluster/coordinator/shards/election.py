@@ -44,18 +44,19 @@ def elect_leader(
     may_keep: If False, the leader is always restored from the store.
     avoid: The process to replace. It is chosen only if there is no other.
     """
-    found = [candidate for candidate in candidates if candidate.status.process != avoid]
-    useful = [
+    preferred = [candidate for candidate in candidates if candidate.status.process != avoid]
+    up_to_date = [
         candidate
-        for candidate in found
+        for candidate in preferred
         if may_keep and _is_up_to_date(candidate, shard, shards, saved)
     ]
-    if useful:
-        best = max(useful, key=_candidate_sort_key)
+    if up_to_date:
+        best = max(up_to_date, key=_candidate_sort_key)
         return Election("adopt" if best.status.role == "leading" else "promote", best)
+
     # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
-        found or candidates,
+        preferred or candidates,
         key=lambda candidate: (candidate.status.role != "empty", candidate.instance.name),
     )
     return Election("restore", ranked[0]) if ranked else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
@@ -23,12 +23,12 @@ from trilith.cluster.coordinator.shards.election import (
     elect_leader,
     has_uncommitted_rollback,
 )
-from trilith.cluster.coordinator.state.leaders import ShardLeader, live_processes
+from trilith.cluster.coordinator.state.leaders import InstanceProcess, ShardLeader, live_processes
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import time_until_stall_s
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.fleet import ShardInstance
@@ -50,6 +50,13 @@ _AT_ONCE = 256
 _MOST_RESTORES = 3
 
 
+class _Restores(NamedTuple):
+    """The restores that one election has started."""
+
+    latest_instance: ShardInstance
+    attempts: int
+
+
 class LeaderElector:
     """Runs shard leader elections in background threads, retrying until each succeeds. Thread-safe."""
 
@@ -58,10 +65,12 @@ class LeaderElector:
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
         self._changed = threading.Condition()
         self._elections: dict[int, bool] = {}  # may_keep of each running election
-        self._busy_count = 0
-        self._restores: dict[int, tuple[ShardInstance, int]] = {}  # the last, and their number
+        self._busy_count = 0  # election attempts in flight
+        self._restores: dict[int, _Restores] = {}
         self._suspend_count = 0
-        self._changes = 0
+        self._changes = 0  # calls of retry_elections()
+
+        # By shard: where its leader got its state ("store" or "standby"), and why it has no leader.
         self.sources: dict[int, str] = {}
         self.errors: dict[int, str] = {}
         # Unreadable files that a shard's restore could not avoid.
@@ -87,14 +96,14 @@ class LeaderElector:
     def make_stall_timer(self, timeout_s: float) -> Callable[[], float]:
         """Return a function that gives the time left until no restore has made progress for `timeout_s`."""
         now_s = self._job.clock.monotonic_s
-        by_s = now_s() + timeout_s
+        deadline_s = now_s() + timeout_s
 
         def remaining_s() -> float:
-            nonlocal by_s
-            for instance, count in list(self._restores.values()):
-                if now_s() >= by_s and count <= _MOST_RESTORES:
-                    by_s = time_until_stall_s(instance.port, "load", timeout_s) + now_s()
-            return max(0.0, by_s - now_s())
+            nonlocal deadline_s
+            for instance, attempts in list(self._restores.values()):
+                if now_s() >= deadline_s and attempts <= _MOST_RESTORES:
+                    deadline_s = time_until_stall_s(instance.port, "load", timeout_s) + now_s()
+            return max(0.0, deadline_s - now_s())
 
         return remaining_s
 
@@ -110,22 +119,22 @@ class LeaderElector:
 
     @contextmanager
     def suspend_elections(
-        self, timeout_s: float, requested: WaitReporter = NO_REPORTER
+        self, timeout_s: float, reporter: WaitReporter = NO_REPORTER
     ) -> Iterator[None]:
         """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
-        by_s = self._job.clock.monotonic_s() + timeout_s
+        deadline_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:
             self._suspend_count += 1
         try:
             with self._changed:
                 while not self._changed.wait_for(lambda: self._busy_count == 0, _POLL_S):
-                    if self._job.clock.monotonic_s() >= by_s:
+                    if self._job.clock.monotonic_s() >= deadline_s:
                         raise JobBusyError(
                             f"replacing a shard has taken more than {timeout_s:g} s; check the job's "
                             "status, and try again when all shards are up"
                         )
-                    requested.report_waiting("a shard to be replaced")
-            requested.end_wait()
+                    reporter.report_waiting("a shard to be replaced")
+            reporter.end_wait()
             yield
         finally:
             with self._changed:
@@ -143,18 +152,15 @@ class LeaderElector:
         job = self._job
         live = live_processes(job.fleet.instances(shard))
         others = {name: process for name, process in live.items() if process.process != avoid}
-        for requested in (others, live) if len(others) < len(live) else (live,):
-            replies = job.fanout.call_all(
-                "hello", requested, lambda _, process: process.instance.port.hello(), HELLO_S
-            )
-            if replies.results:
-                break
-        found = [Candidate(live[name].instance, status) for name, status in replies.results.items()]
+        statuses = self._fetch_statuses(others)
+        if not statuses and len(others) < len(live):
+            statuses = self._fetch_statuses(live)
+
         # A fleet may not have noticed yet that a process has been replaced, or that it is gone.
         current = [
-            candidate
-            for candidate in found
-            if candidate.instance.process == candidate.status.process
+            Candidate(live[name].instance, status)
+            for name, status in statuses.items()
+            if live[name].instance.process == status.process
         ]
         for candidate in current:
             job.record(candidate.status)
@@ -163,6 +169,15 @@ class LeaderElector:
             for candidate in current
             if self.is_compatible(candidate.instance, candidate.status)
         ]
+
+    def _fetch_statuses(
+        self, processes: Mapping[str, InstanceProcess]
+    ) -> Mapping[str, ShardServerStatus]:
+        """Return the status of each process that responds in time, by instance name."""
+        responses = self._job.fanout.call_all(
+            "hello", processes, lambda _, process: process.instance.port.hello(), HELLO_S
+        )
+        return responses.results
 
     def is_compatible(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
         """Return whether a process runs the job's code."""
@@ -179,28 +194,28 @@ class LeaderElector:
                 sent = None if manifest is None else without_worker_state(manifest)
                 return instance.port.restore(job.term, spec, shards, sent)
             except (CorruptFileError, FileMissingError) as error:
-                way = None
+                intact = None
                 if manifest is not None:
                     damaged.add(error.name)
-                    way = job.store.require_store("restoring").without_damage(manifest, damaged)
-                if way is None:
+                    intact = job.store.require_store("restoring").without_damage(manifest, damaged)
+                if intact is None:
                     self.damaged |= damaged
                     job.leaders.notify()
                     raise
                 job.notify(f"shard {spec.shard}: {error}; restoring without it")
-                manifest = way
+                manifest = intact
 
     def _retry_until_elected(self, shard: int, avoid: str | None) -> None:
         job = self._job
         retry_s = _FIRST_RETRY_S
         try:
             while not job.lifecycle.stopped.is_set():
-                seen = self._changes
+                seen_changes = self._changes
                 if self._attempt_election(shard, avoid):
                     return
                 with self._changed:
                     self._changed.wait_for(
-                        lambda: self._changes != seen or job.lifecycle.stopped.is_set(),  # noqa: B023
+                        lambda: self._changes != seen_changes or job.lifecycle.stopped.is_set(),  # noqa: B023
                         retry_s,
                     )
                 retry_s = min(_MOST_RETRY_S, 2 * retry_s)
@@ -210,16 +225,17 @@ class LeaderElector:
                 self._restores.pop(shard, None)
 
     def _attempt_election(self, shard: int, avoid: str | None) -> bool:
+        """Try once to elect a leader. Return False if the election must be retried."""
         job = self._job
         with self._changed:
             self._changed.wait_for(
                 lambda: not self._suspend_count or job.lifecycle.stopped.is_set()
             )
-            if (
-                job.lifecycle.stopped.is_set() or shard >= job.shard_count
-            ):  # resharding may have removed it
+            # Resharding may have removed the shard.
+            if job.lifecycle.stopped.is_set() or shard >= job.shard_count:
                 return True
             self._busy_count += 1
+
         try:
             self._elect_and_activate(shard, avoid)
         except SpecError as error:
@@ -246,7 +262,7 @@ class LeaderElector:
         2. Choose among the responsive processes.
         3. Restore the shard in the chosen process, if its state is unusable.
         4. Get a new generation (fencing token), even for a current leader. Replicas may have seen a later
-        one.
+           one.
         5. Tell the process to lead, numbering its sync epochs above all earlier ones.
         6. Add the leader to the routing table, which makes the standbys follow it.
 
@@ -257,34 +273,39 @@ class LeaderElector:
         before = job.leaders.leader_of(shard)
         crash_point("election.remove_leader")
         job.leaders.remove_leader(shard)
+
         may_keep = self._elections.get(shard, True)
         crash_point("election.choose")
         choice = self._elect(shard, may_keep=may_keep, avoid=avoid)
         instance = choice.candidate.instance
+
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
-            self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
+            earlier = self._restores.get(shard, _Restores(instance, attempts=0))
+            self._restores[shard] = _Restores(instance, earlier.attempts + 1)
             crash_point("election.restore")
             self.restore(
                 instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
             )
+
         crash_point("election.next_generation")
         generation = job.store.next_generation()
         crash_point("election.lead")
         status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)
-        if has_uncommitted_rollback(
-            status, self.saved_cursor(shard)
-        ):  # a command that arrived late
+        # The command of a failed rollback may have arrived late.
+        if has_uncommitted_rollback(status, self.saved_cursor(shard)):
             raise SpecError(
                 f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
                 "never committed"
             )
+
         job.deletions.send_to(instance.port)
         leader = Leader(shard, status.address, generation)
         crash_point("election.route")
         job.leaders.put(shard, ShardLeader(leader, instance, status.process))
         job.fleet.request_heartbeat()
+
         is_first = shard not in self.sources
         self.sources[shard] = "store" if choice.how == "restore" else "standby"
         # Do not log the first election of a job.
@@ -298,8 +319,10 @@ class LeaderElector:
     def _elect(self, shard: int, *, may_keep: bool, avoid: str | None) -> Election:
         job = self._job
         saved = self.saved_cursor(shard)
-        found = self.candidates(shard, avoid)
-        choice = elect_leader(found, shard, job.shard_count, saved, may_keep=may_keep, avoid=avoid)
+        candidates = self.candidates(shard, avoid)
+        choice = elect_leader(
+            candidates, shard, job.shard_count, saved, may_keep=may_keep, avoid=avoid
+        )
         if choice is None:
             for instance in job.fleet.instances(shard):
                 rejection = job.compatibility.rejection_reason(instance.name)
@@ -314,11 +337,11 @@ class LeaderElector:
         return self._job.store.saved_cursor(shard)
 
     def _record_election_error(self, shard: int, error: PsError) -> None:
-        reported = f"shard {shard} has no leader yet: {error}"
+        message = f"shard {shard} has no leader yet: {error}"
         # Do not log that a process is still starting.
-        if self.errors.get(shard) != reported and not isinstance(error, ShardUnavailableError):
-            self._job.notify(reported)
-        self.errors[shard] = reported
+        if self.errors.get(shard) != message and not isinstance(error, ShardUnavailableError):
+            self._job.notify(message)
+        self.errors[shard] = message
 
 
 def _step_down(led: ShardLeader, term: int) -> None:

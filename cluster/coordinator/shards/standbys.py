@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.context import without_worker_state
@@ -16,8 +17,13 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.state.leaders import ShardLeader
     from trilith.ps.server.port import ShardServerStatus
 
-# The standby's process ID, and the leader's address and generation.
-_Reported = tuple[str, str, int]
+
+class _Assignment(NamedTuple):
+    """A standby's process, and the leader that it must follow."""
+
+    standby_process: str
+    leader_address: str
+    leader_generation: int
 
 
 class Standbys:
@@ -26,51 +32,44 @@ class Standbys:
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._lock = threading.Lock()
-        self._assigned_leaders: dict[str, _Reported] = {}
+        self._assigned_leaders: dict[str, _Assignment] = {}
         self._in_flight: set[str] = set()
 
-    def reconcile(self, seen: Mapping[str, ShardServerStatus]) -> None:
+    def reconcile(self, statuses: Mapping[str, ShardServerStatus]) -> None:
         """Tell each standby to follow its shard's current leader. Does not block."""
         job = self._job
         for shard, led in job.leaders.by_shard().items():
             for instance in job.fleet.instances(shard):
-                status = seen.get(instance.name)
-                if (
-                    status is None
-                    or instance.name == led.instance.name
-                    or instance.process != status.process
-                ):
+                status = statuses.get(instance.name)
+                if status is None or instance.name == led.instance.name:
                     continue
-                reported = (status.process, led.leader.address, led.leader.generation)
+                if instance.process != status.process:
+                    continue  # the status came from another process of this instance
+
+                assignment = _Assignment(status.process, led.leader.address, led.leader.generation)
                 with self._lock:
-                    is_known = (
-                        self._assigned_leaders.get(instance.name) == reported
+                    is_following = (
+                        self._assigned_leaders.get(instance.name) == assignment
                         and status.role == "following"
                     )
-                    if is_known or instance.name in self._in_flight:
+                    if is_following or instance.name in self._in_flight:
                         continue
                     self._in_flight.add(instance.name)
-                job.fanout.submit(
-                    lambda shard=shard, instance=instance, led=led, reported=reported: (
-                        self._send_follow(  # type: ignore[misc]
-                            shard, instance, led, reported
-                        )
-                    )
-                )
+                job.fanout.submit(partial(self._send_follow, shard, instance, led, assignment))
 
     def _send_follow(
-        self, shard: int, instance: ShardInstance, led: ShardLeader, reported: _Reported
+        self, shard: int, instance: ShardInstance, led: ShardLeader, assignment: _Assignment
     ) -> None:
         job = self._job
         try:
             # This instance may have become the leader in the meantime.
             if shard < job.shard_count and job.leaders.leader_of(shard) is led:
-                way = job.store.latest_manifest()
-                manifest = None if way is None else without_worker_state(way)
-                spec, address = job.layout.specs[shard], led.leader.address
-                instance.port.follow(job.term, spec, job.shard_count, manifest, address)
+                latest = job.store.latest_manifest()
+                manifest = None if latest is None else without_worker_state(latest)
+                spec = job.layout.specs[shard]
+                instance.port.follow(job.term, spec, job.shard_count, manifest, led.leader.address)
                 with self._lock:
-                    self._assigned_leaders[instance.name] = reported
+                    self._assigned_leaders[instance.name] = assignment
         except PsError as error:
             # The next review retries.
             job.lifecycle.stop_if_replaced(error)

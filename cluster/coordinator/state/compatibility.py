@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trilith.base.errors import CodeMismatchError
 
@@ -30,6 +30,11 @@ class ProcessIdentity(Protocol):
         ...
 
 
+class _Rejection(NamedTuple):
+    process: str
+    error: CodeMismatchError
+
+
 class CodeVersionCheck:
     """A check that every process has the job's code fingerprint. Thread-safe."""
 
@@ -37,7 +42,7 @@ class CodeVersionCheck:
         self._fingerprint = fingerprint
         self._notify = notify
         self._lock = threading.Lock()
-        self._rejected: dict[str, tuple[str, CodeMismatchError]] = {}
+        self._rejected: dict[str, _Rejection] = {}
 
     def check_process(self, where: str, member: ProcessIdentity) -> bool:
         """Return whether a process runs the job's code. A mismatch is recorded under the name `where`."""
@@ -45,11 +50,12 @@ class CodeVersionCheck:
             with self._lock:
                 self._rejected.pop(where, None)
             return True
+
         error = CodeMismatchError(where, member.node, self._fingerprint, member.fingerprint)
         with self._lock:
-            known = self._rejected.get(where)
-            self._rejected[where] = (member.process, error)
-        if known is None or known[0] != member.process:
+            previous = self._rejected.get(where)
+            self._rejected[where] = _Rejection(member.process, error)
+        if previous is None or previous.process != member.process:
             self._notify(str(error))
         return False
 
@@ -58,5 +64,5 @@ class CodeVersionCheck:
 
     def rejection_reason(self, where: str) -> CodeMismatchError | None:
         """Return why the named process was rejected, or None."""
-        found = self._rejected.get(where)
-        return None if found is None else found[1]
+        rejection = self._rejected.get(where)
+        return None if rejection is None else rejection.error
