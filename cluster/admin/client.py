@@ -100,6 +100,7 @@ class AdminClient(CloseOnExit):
         self.target = target
         self._timeout_s = timeout_s
         self._token = ClientToken(token)
+
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", _LONGEST_RESPONSE_BYTES),
             # Reconnect to a restarted job within a second. By default gRPC backs off for two minutes.
@@ -285,11 +286,18 @@ class AdminClient(CloseOnExit):
         changes: bool = False,
         grows: bool = False,
     ) -> _Response:
-        """Make a call. If its duration `grows` with the model, the job enforces the default deadlines."""
+        """Make a call, and translate its error.
+
+        usual_s: The deadline, unless the client has its own.
+        changes: Whether the call changes the job, which decides the advice after a timeout.
+        grows: Whether its duration grows with the model. The job then enforces the default deadlines.
+        """
         timeout_s = usual_s if self._timeout_s is None else self._timeout_s
         try:
             if not grows or self._timeout_s is not None:
                 return call(request, timeout=timeout_s, metadata=self._token.metadata)
+
+            # Wait without a deadline, but check after each timeout that the job and its store work.
             pending = call.future(request, metadata=self._token.metadata)
             while True:
                 with suppress(grpc.FutureTimeoutError):
@@ -297,9 +305,8 @@ class AdminClient(CloseOnExit):
                 status = self._call(
                     self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes=changes
                 )
-                if (
-                    store := report_from_proto(JobStatus, status).store
-                ) and store.state == "failing":
+                store = report_from_proto(JobStatus, status).store
+                if store is not None and store.state == "failing":
                     why = f"the operation still waits in the job: {store.last_error}"
                     raise AdminTimeoutError(self.target, why)
         except grpc.RpcError as error:
@@ -312,9 +319,10 @@ class AdminClient(CloseOnExit):
         call: Any = error
         code: grpc.StatusCode = call.code()
         details: str = call.details() or ""
-        sent = dict(call.trailing_metadata() or ())
-        if KIND_KEY in sent:
-            return deserialize_error(sent[KIND_KEY], details, sent.get(FACTS_KEY))
+        metadata = dict(call.trailing_metadata() or ())
+        if KIND_KEY in metadata:
+            return deserialize_error(metadata[KIND_KEY], details, metadata.get(FACTS_KEY))
+
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,
@@ -323,10 +331,12 @@ class AdminClient(CloseOnExit):
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return AdminRefusedError(target, f"{details}; give the job's token with --token-file")
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            what = "nothing was changed: check that the job is not stuck, or raise --timeout"
+            advice = "nothing was changed: check that the job is not stuck, or raise --timeout"
             if changes:
-                what = "if the operation has started, it continues in the job: see ps-admin status"
-            return AdminTimeoutError(target, f"no response within {timeout_s:g} s; {what}")
+                advice = (
+                    "if the operation has started, it continues in the job: see ps-admin status"
+                )
+            return AdminTimeoutError(target, f"no response within {timeout_s:g} s; {advice}")
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return AdminUnreachableError(
                 target,
@@ -339,7 +349,7 @@ class AdminClient(CloseOnExit):
 
     def _tls_hint(self, details: str) -> str:
         """Return a hint for a likely TLS mismatch between client and job, or ""."""
-        if self._tls_ca_given or any(sign in details.lower() for sign in _NOBODY_THERE):
+        if self._tls_ca_given or any(fragment in details.lower() for fragment in _NOBODY_THERE):
             return ""
         if self._is_plaintext:
             return (
@@ -379,6 +389,7 @@ def replicas_from_admin(
         return tuple(replica.address for replica in replicas if replica.ready and replica.address)
 
     def ready_replicas() -> tuple[str, ...]:
+        # Try each address once, and raise only the error of the last one.
         *others, last = range(first, first + len(addresses))
         for number in others:
             with suppress(AdminUnreachableError, AdminTimeoutError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -75,12 +74,15 @@ class JobTarget:
 
     @property
     def _paused_activities(self) -> tuple[Pausable, ...]:
-        is_paused = self._coordinator.holds.is_training_paused
-        training: tuple[Pausable, ...] = ("training",) if is_paused else ()
-        return (*training, "publishing") if self._job.publishing.is_paused else training
+        paused: list[Pausable] = []
+        if self._coordinator.holds.is_training_paused:
+            paused.append("training")
+        if self._job.publishing.is_paused:
+            paused.append("publishing")
+        return tuple(paused)
 
     def status(self) -> JobStatus:
-        found = job_status(
+        status = job_status(
             self._coordinator,
             started_us=self._started_us,
             doing=self._operations.state,
@@ -88,7 +90,7 @@ class JobTarget:
             guard=None if self._guard is None else self._guard.status(),
             models=self._served_models() if self._job.fleet.replicas else (),
         )
-        return replace(found, problems=tuple(self.diagnose(found)))
+        return replace(status, problems=tuple(self.diagnose(status)))
 
     def state(self) -> str:
         return self._operations.state or training_state(self._coordinator, self._paused_activities)
@@ -122,10 +124,10 @@ class JobTarget:
         """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
         return self._run_operation(
             operation_names.snapshot_label(name),
-            lambda requested: snapshot.create_snapshot(self._coordinator, name, requested),
+            lambda operation: snapshot.create_snapshot(self._coordinator, name, operation),
             journal.summarize_snapshot,
-            is_alone=True,
-            first=lambda requested: snapshot.prepare_snapshot(self._coordinator, name, requested),
+            needs_lock=True,
+            prepare=lambda operation: snapshot.prepare_snapshot(self._coordinator, name, operation),
         )
 
     def prune(self, *, dry_run: bool) -> PruneReport:
@@ -133,9 +135,9 @@ class JobTarget:
         if dry_run:
             return snapshot.prune_store(store, dry_run=True)
 
-        def prune(requested: WaitReporter) -> PruneReport:
-            snapshot.await_maintenance(self._job, store, requested)
-            requested.mark_uncancelable()
+        def prune(operation: WaitReporter) -> PruneReport:
+            snapshot.await_maintenance(self._job, store, operation)
+            operation.mark_uncancelable()
             return snapshot.prune_store(store, dry_run=False)
 
         return self._run_operation(operation_names.PRUNE, prune, journal.summarize_pruning)
@@ -146,11 +148,11 @@ class JobTarget:
             return plan_rollback(coordinator, epoch, skips)
         return self._run_operation(
             operation_names.rollback_label(epoch, skips),
-            lambda requested: roll_back(coordinator, epoch, skips, requested),
+            lambda operation: roll_back(coordinator, epoch, skips, operation),
             journal.summarize_rollback,
-            is_alone=True,
+            needs_lock=True,
             state="rolling back",
-            first=lambda requested: prepare_rollback(coordinator, epoch, skips, requested),
+            prepare=lambda operation: prepare_rollback(coordinator, epoch, skips, operation),
         )
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
@@ -158,13 +160,13 @@ class JobTarget:
         if dry_run:
             return plan_reshard(self._coordinator, shards)
 
-        def run_reshard(requested: RunningOperation) -> ReshardReport:
+        def run_reshard(operation: RunningOperation) -> ReshardReport:
             def hold_operation_lock() -> AbstractContextManager[None]:
                 return self._operations.hold_operation_lock(
-                    requested, "resharding", timeout_s=_LONG_TURN_S
+                    operation, "resharding", timeout_s=_LONG_TURN_S
                 )
 
-            return reshard(self._coordinator, shards, requested, hold_operation_lock)
+            return reshard(self._coordinator, shards, operation, hold_operation_lock)
 
         return self._run_operation(
             operation_names.reshard_label(shards),
@@ -174,17 +176,17 @@ class JobTarget:
         )
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
-        do = partial(scaling.scale, self._coordinator, workers, replicas)
-        return self._run_operation(operation_names.SCALE, do, str, is_single=True)
+        perform = partial(scaling.scale, self._coordinator, workers, replicas)
+        return self._run_operation(operation_names.SCALE, perform, str, is_single=True)
 
     def failover(self, shard: int) -> FailoverReport:
         return self._run_operation(
             operation_names.failover_label(shard),
-            lambda requested: fail_over(self._coordinator, shard, requested),
+            lambda operation: fail_over(self._coordinator, shard, operation),
             journal.summarize_failover,
-            is_alone=True,
+            needs_lock=True,
             state="failing over",
-            first=lambda _: check_shard_exists(self._job, shard),
+            prepare=lambda _: check_shard_exists(self._job, shard),
         )
 
     def pause(self, what: Pausable) -> None:
@@ -213,12 +215,12 @@ class JobTarget:
             self._check_running("expire")
             return inspection.expire_rows(self._job, dry_run=True)
 
-        def expire(requested: WaitReporter) -> Mapping[str, int]:
-            requested.mark_uncancelable()
-            return inspection.expire_rows(self._job, requested=requested)
+        def expire(operation: WaitReporter) -> Mapping[str, int]:
+            operation.mark_uncancelable()
+            return inspection.expire_rows(self._job, requested=operation)
 
         return self._run_operation(
-            operation_names.EXPIRE, expire, journal.summarize_expiry, is_alone=True
+            operation_names.EXPIRE, expire, journal.summarize_expiry, needs_lock=True
         )
 
     def withdraw(self, items: Sequence[str], *, restore: bool = False) -> None:
@@ -246,13 +248,17 @@ class JobTarget:
         resolved = resolve_ids(model, feature, ids, job.plan.definition)
         count = sum(map(len, resolved.values()))
         checkpoints = [] if job.plan.store is None else self.checkpoints()
-        is_complete = not dry_run and self._journal.record(
-            f"forget {count:,} ID(s) of {feature}",
-            partial(forget, job, resolved, _FORGET_S),
-            lambda is_done: "deleted" if is_done else "saved",
-        )
-        others = self._coordinator.models.names[1:]
-        remaining = tuple(remaining_data(model, feature, checkpoints, others, job.plan))
+
+        is_complete = False
+        if not dry_run:
+            is_complete = self._journal.record(
+                f"forget {count:,} ID(s) of {feature}",
+                partial(forget, job, resolved, _FORGET_S),
+                lambda is_done: "deleted" if is_done else "saved",
+            )
+
+        other_models = self._coordinator.models.names[1:]
+        remaining = tuple(remaining_data(model, feature, checkpoints, other_models, job.plan))
         return ForgetReport(dry_run, feature, count, is_complete, remaining)
 
     def cancel(self, name: str | None = None) -> Operation:
@@ -266,10 +272,10 @@ class JobTarget:
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
     ) -> list[ServedModel]:
-        def add(requested: WaitReporter) -> None:
+        def add(operation: WaitReporter) -> None:
             try:
                 models.add_model(
-                    self._coordinator, source, share, new_columns=new_columns, requested=requested
+                    self._coordinator, source, share, new_columns=new_columns, requested=operation
                 )
             except ClusterError as error:
                 raise SpecError(str(error)) from error
@@ -279,20 +285,20 @@ class JobTarget:
     def share_model(self, name: str, share: float) -> list[ServedModel]:
         return self._change_models(
             operation_names.share_model_label(name, share),
-            lambda requested: models.set_model_share(self._coordinator, name, share, requested),
+            lambda operation: models.set_model_share(self._coordinator, name, share, operation),
         )
 
     def remove_model(self, name: str) -> list[ServedModel]:
         return self._change_models(
             operation_names.remove_model_label(name),
-            lambda requested: models.remove_model(self._coordinator, name, requested),
+            lambda operation: models.remove_model(self._coordinator, name, operation),
         )
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
         """Promote a challenger without waiting for other operations, since it may be urgent."""
 
-        def promote(requested: WaitReporter) -> None:
-            models.promote(self._coordinator, name, max_behind_s=max_behind_s, requested=requested)
+        def promote(operation: WaitReporter) -> None:
+            models.promote(self._coordinator, name, max_behind_s=max_behind_s, requested=operation)
 
         return self._change_models(operation_names.promote_label(name), promote)
 
@@ -305,42 +311,41 @@ class JobTarget:
     def _served_models(self) -> list[ServedModel]:
         return models.list_models(self._coordinator, scored=False)
 
-    def _require_store(self, requested: str) -> CheckpointStore:
-        self._check_running(requested)
-        return self._job.store.require_store(requested)
+    def _require_store(self, action: str) -> CheckpointStore:
+        self._check_running(action)
+        return self._job.store.require_store(action)
 
-    def _check_running(self, requested: str) -> None:
+    def _check_running(self, action: str) -> None:
         if self._job.lifecycle.stopped.is_set():
-            raise JobBusyError(f"{requested}: the job has ended; run ps-admin status for details")
+            raise JobBusyError(f"{action}: the job has ended; run ps-admin status for details")
 
     def _run_operation(
         self,
         name: str,
-        do: Callable[[RunningOperation], T],
-        line_of: Callable[[T], str],
+        perform: Callable[[RunningOperation], T],
+        summarize: Callable[[T], str],
         *,
-        is_alone: bool = False,
+        needs_lock: bool = False,
         is_single: bool = False,
         state: str | None = None,
-        first: Callable[[RunningOperation], None] = lambda _: None,
+        prepare: Callable[[RunningOperation], None] = lambda _: None,
     ) -> T:
         """Run an admin operation and log its result.
 
-        is_alone: Lock out other operations that change the job, and report `state` as the job's state
+        summarize: Turns the result into a line for the log.
+        needs_lock: Lock out other operations that change the job, and report `state` as the job's state
             meanwhile.
         is_single: Reject the operation if another of the same kind is in flight.
-        first: Validates the request before the operation waits for the lock.
+        prepare: Validates the request before the operation waits for the lock.
         """
         self._check_running(name)
 
         def run() -> T:
-            with self._operations.track(name, is_single=is_single) as requested:
-                first(requested)
-                with (
-                    self._operations.hold_operation_lock(requested, state)
-                    if is_alone
-                    else nullcontext()
-                ):
-                    return do(requested)
+            with self._operations.track(name, is_single=is_single) as operation:
+                prepare(operation)
+                if not needs_lock:
+                    return perform(operation)
+                with self._operations.hold_operation_lock(operation, state):
+                    return perform(operation)
 
-        return self._journal.record(name, run, line_of)
+        return self._journal.record(name, run, summarize)

@@ -94,14 +94,12 @@ def check_admin_settings(settings: AdminSection) -> None:
         )
     if is_loopback(settings.host):
         return
-    missing = [
-        what
-        for what, value in (
-            ("a token", settings.tokens),
-            ("a TLS certificate with its key", settings.tls),
-        )
-        if not value
-    ]
+
+    missing = []
+    if not settings.tokens:
+        missing.append("a token")
+    if not settings.tls:
+        missing.append("a TLS certificate with its key")
     if missing:
         raise SpecError(
             f"the admin service needs a token and TLS on {settings.host}, because other machines could "

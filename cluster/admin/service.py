@@ -87,6 +87,7 @@ class AdminService(pb_grpc.AdminServicer):
                 raise SpecError(f"slot {request.slot} does not exist; slots are 0 to {_LAST_SLOT}")
             if request.rows > MOST_ROWS:
                 raise SpecError(f"cannot show {request.rows:,} rows; request at most {MOST_ROWS:,}")
+
             table = request.table if request.HasField("table") else None
             slots = self._target.inspect_slot(
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
@@ -156,8 +157,8 @@ class AdminService(pb_grpc.AdminServicer):
 
     def Scale(self, request: pb.ScaleRequest, context: grpc.ServicerContext) -> pb.ScaleReport:  # noqa: N802
         def handle_request() -> pb.ScaleReport:
-            given = {field.name: count for field, count in request.ListFields()}
-            return report_to_proto(pb.ScaleReport, self._target.scale(**given))
+            counts = {field.name: count for field, count in request.ListFields()}
+            return report_to_proto(pb.ScaleReport, self._target.scale(**counts))
 
         return self._run_operation("scale", context, handle_request)
 
@@ -242,6 +243,7 @@ class AdminService(pb_grpc.AdminServicer):
                     "again when one has ended"
                 )
             stack.callback(self._operation_permits.release)
+
             if dry_run:
                 return work()
             logger.info("%s, requested by %s", name, context.peer())

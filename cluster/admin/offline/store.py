@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_US = 1_000_000
+_US_PER_S = 1_000_000
 # A new coordinator starts its admin service only after it has found the job's processes.
 _STARTS_S = 30.0
 _CONNECT_S = 2.0
@@ -80,9 +80,10 @@ class OfflineStore:
     def unreachable_reason(self) -> str:
         """Return a message that explains why no job is reachable and what to do."""
         url = self.location.url
-        change = self.restart_message()
-        if change is not None:
-            return f"{change}; try again, or run the command that started the job, which attaches to it"
+        restarting = self.restart_message()
+        if restarting is not None:
+            return f"{restarting}; try again, or run the command that started the job, which attaches to it"
+
         lease = active_lease(self.location, self.clock.now_us())
         if lease is not None and lease.holder.admin is not None:
             return (
@@ -95,6 +96,7 @@ class OfflineStore:
                 "job file, or stop the job and run the command on the store. If it is still starting, "
                 "try again"
             )
+
         leases = read_leases(self.location)
         if not leases:
             return (
@@ -102,7 +104,7 @@ class OfflineStore:
                 "--target the store of a job, or HOST:PORT of a running job"
             )
         last = leases[-1]
-        idle_s = max(self.clock.now_us() - last.renewed_us, 0) / _US
+        idle_s = max(self.clock.now_us() - last.renewed_us, 0) / _US_PER_S
         return (
             f"no job runs on store {url}; it was last used by {last.holder.who} (process "
             f"{last.holder.pid} on {last.holder.host}), {_format_age(idle_s)} ago. To start a job from it, run "
@@ -206,6 +208,7 @@ class OfflineStore:
                 f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes, "
                 f"and not {LAST_GOOD}, which is reserved for the guard"
             )
+
         catalog = CheckpointCatalog(self.location)
         chosen = (
             catalog.newest_intact(warn=logger.warning)
@@ -214,6 +217,7 @@ class OfflineStore:
         )
         if chosen is None:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
+
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
         return next(
             summarize_checkpoint(checkpoint, name)
@@ -251,11 +255,13 @@ class OfflineStore:
             definition = read_definition(location)
         except FileMissingError:  # an exported snapshot, or the store of an older release
             definition = None
+
         resolved = resolve_ids(newest.description, feature, ids, definition)
-        others = [source.name for source in read_serving_record(location).sources]
+        other_models = [source.name for source in read_serving_record(location).sources]
         remaining = tuple(
-            remaining_data(newest.description, feature, self.checkpoints(), others, None)
+            remaining_data(newest.description, feature, self.checkpoints(), other_models, None)
         )
+
         if not dry_run:
             with hold_lease(location, "forget", above=newest.at.generation) as lease:
                 deletions = read_deletions(location).with_ids(resolved)
@@ -263,6 +269,7 @@ class OfflineStore:
                 # Reading the sample applies the new deletions.
                 write_recent_examples(location, read_intact_examples(location))
                 lease.check()
+
         count = sum(map(len, resolved.values()))
         return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)
 
@@ -303,8 +310,10 @@ class OfflineStore:
             copy.location,
             on_progress=_percent_reporter("copying", on_progress),
         )
+
         verified = copy.verify(None, on_progress=on_progress)
-        for damaged in verified.damaged:
+        if verified.damaged:
+            damaged = verified.damaged[0]
             raise CorruptFileError(copy.location.full_name(damaged.name), damaged.fault)
         return ExportReport(
             source=self.location.url,
@@ -322,18 +331,19 @@ class OfflineStore:
         from trilith.cluster.admin.offline.parquet_export import export_parquet
 
         manifest = self.manifest(which)
-        beside = None
+        onnx_files = None
         if job is not None:
             from trilith.cluster.admin.offline.onnx_export import build_onnx_files
 
-            beside = build_onnx_files(job, self.location, manifest)
+            onnx_files = build_onnx_files(job, self.location, manifest)
+
         folder = open_location(destination, deadline_s=self.deadline_s)
         files, n_bytes = export_parquet(
             self.location,
             manifest,
             folder,
             on_progress=_percent_reporter("writing", on_progress),
-            beside=beside,
+            beside=onnx_files,
         )
         return ExportReport(
             source=self.location.url,
@@ -353,6 +363,7 @@ def _percent_reporter(what: str, on_progress: OnProgress) -> Callable[[int, int]
 
 
 def _is_unreachable(holder: LeaseHolder) -> bool:
+    """Return whether the admin service listens on the loopback address of another machine."""
     if holder.admin is None or holder.is_same_machine_and_boot():
         return False
     return is_loopback(host_of(holder.admin)) and holder.host != socket.gethostname()
@@ -375,29 +386,34 @@ def _coordinator_wait_message(
     """
     if record is None or record.released or not record.holder.is_replaced_on_failure:
         return None
+
     holder = record.holder
     job = record.holder.who
     process = f"process {holder.pid} on {holder.host}"
-    if now_us >= record.renewed_us + record.lease_us:
+
+    has_expired = now_us >= record.renewed_us + record.lease_us
+    if has_expired:
         return None
     if not record.is_valid(now_us):
         return (
             f"the coordinator of {job} has died ({process}); Ray restarts it if its head node is up"
         )
     if holder.admin is None:
-        is_new = now_us < record.taken_us + _STARTS_S * 1e6
+        is_new = now_us < record.taken_us + _STARTS_S * _US_PER_S
         return f"the coordinator of {job} is starting ({process})" if is_new else None
-    if holder.is_running() is None and may_connect and not _accepts_connections(record):
+
+    is_liveness_unknown = holder.is_running() is None
+    if is_liveness_unknown and may_connect and not _accepts_connections(record):
         return f"the coordinator of {job} does not respond ({process}); it may be slow, cut off or restarting"
     return None
 
 
 def _accepts_connections(record: LeaseRecord) -> bool:
     admin = record.holder.admin or ""
+    host = host_of(admin)
+    port = int(admin.rpartition(":")[2])
     try:
-        socket.create_connection(
-            (host_of(admin), int(admin.rpartition(":")[2])), _CONNECT_S
-        ).close()
+        socket.create_connection((host, port), _CONNECT_S).close()
     except OSError:
         return False
     return True
