@@ -73,6 +73,7 @@ def make_worker(
         early_stopping=settings.early_stopping and is_finite,
         waiting=None if plan.train.delay is None else delayed_examples_folder(plan),
     )
+
     return WorkerLoop(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
         settings,
@@ -124,6 +125,10 @@ def make_replica(
     from trilith.serving.sharded.part import Part
 
     settings = plan.serve.impressions
+    sink = None
+    if settings is not None and impressions is not None:
+        sink = ImpressionSink(settings, impressions)
+
     parts = plan.serve.parts
     return ReplicaProcess(
         number,
@@ -144,9 +149,7 @@ def make_replica(
         part=None if parts == 1 else Part(number % parts + 1, parts),
         access=access,
         name=plan.name,
-        impressions=None
-        if settings is None or impressions is None
-        else ImpressionSink(settings, impressions),
+        impressions=sink,
         checkpoints=checkpoints,
     )
 
@@ -157,6 +160,7 @@ def stop_replicas(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> 
         replica.mark_not_ready()
     if any(replica.replica.ready for replica in replicas):
         threading.Event().wait(notice_s)
+
     threads = [threading.Thread(target=replica.stop) for replica in replicas]
     for thread in threads:
         thread.start()

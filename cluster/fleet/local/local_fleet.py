@@ -109,7 +109,8 @@ class LocalWorker:
 class LocalFleet:
     """Runs a job's shard servers, workers and replicas in this process. Nothing restarts by itself.
 
-    on_batch, on_scored: Observe batches (worker.accounting.ledger). open_stream: Overrides the plan's stream.
+    on_batch, on_scored: Observe batches (worker.accounting.ledger).
+    open_stream: Overrides the plan's stream.
     impressions: Appends the replicas' impressions. Set it before starting them.
     """
 
@@ -129,6 +130,8 @@ class LocalFleet:
         self._on_scored = on_scored
         self._open_stream = open_stream
         self._node = socket.gethostname()
+
+        # The leaders, their standbys and the replicas each keep a copy of the rows on this machine.
         copies = 1 + plan.train.standbys + replicas // plan.serve.parts
         self._limits = ShardServerLimits(
             has_readers=bool(replicas or plan.train.standbys),
@@ -136,6 +139,7 @@ class LocalFleet:
             rows_bytes=row_memory_budget(memory_limit_bytes()) // copies,
             is_shared=True,
         )
+
         self._changed = threading.Condition()
         self._instances: list[tuple[LocalInstance, ...]] = []
         self._servers: dict[str, ShardServer] = {}
@@ -169,11 +173,12 @@ class LocalFleet:
         return None
 
     def retire(self, shards: int) -> None:
-        gone = self._instances[shards:]
+        retired = self._instances[shards:]
         del self._instances[shards:]
-        for instance in (instance for instances in gone for instance in instances):
-            self._servers.pop(instance.name, None)
-            instance.port.close()
+        for instances in retired:
+            for instance in instances:
+                self._servers.pop(instance.name, None)
+                instance.port.close()
 
     def scaling(self, *_: object, **__: object) -> NoReturn:
         raise SpecError(

@@ -60,7 +60,9 @@ class JobActorFactory:
 
     Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
 
-    access: The job's internal credentials. paths: Has the store's URL. events: Where the events service runs.
+    access: The job's internal credentials.
+    paths: The paths that the machines share, including the store's URL.
+    events: Where the events service runs.
     run: The run number, which distinguishes new replicas from those they replace.
     learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
     """
@@ -155,16 +157,20 @@ class ServingReplica(ReplicaActor):
         set_up_process(self)
         paths.guard_stores()
         events_at = reachable_events_address(events)
-        self._plan = plan = job.config().with_stored_model(learned)
+        plan = job.config().with_stored_model(learned)
+        self._plan = plan
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
+
         context = ray.get_runtime_context()
         config = replace(plan.serve.for_replica(number), hang_timeout_s=plan.cluster.hang_timeout_s)
         if config.parts == 1 and not config.is_multiprocess:
             config = reserve_ports(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
-        if run or (config.shares_port and context.was_current_actor_reconstructed):
+
+        replaces_old_run = run > 0
+        if replaces_old_run or (config.shares_port and context.was_current_actor_reconstructed):
             self._process.start_when_ready()
         else:
             self.run()
@@ -204,19 +210,15 @@ def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, l
     placed = Spreader(plan.name, plan.serve.parts).placed_processes()
     # Surplus shards stop soon after a resharding.
     placed = [group for group in placed if group.role != "shard" or int(group.number) < shards]
-    return [
-        (
-            int(
-                sum(
-                    node_info["Resources"].get(name, 0)
-                    for name in ("memory", "object_store_memory")
-                )
-            ),
-            [process.role for process in placed if process.node == node_info["NodeID"]],
-        )
-        for node_info in ray.nodes()
-        if "memory" in node_info["Resources"]
-    ]
+
+    machines = []
+    for node in ray.nodes():
+        resources = node["Resources"]
+        if "memory" in resources:
+            memory_bytes = int(resources["memory"] + resources.get("object_store_memory", 0))
+            roles = [process.role for process in placed if process.node == node["NodeID"]]
+            machines.append((memory_bytes, roles))
+    return machines
 
 
 def _make_worker(
@@ -248,7 +250,7 @@ def _make_replica(
     run: int,
 ) -> ReplicaProcess:
     clock = SystemClock()
-    (name, address) = node_name_and_address()
+    name, address = node_name_and_address()
     store = None if plan.store is None else open_location(plan.store.url)
     return make_replica(
         plan,

@@ -43,8 +43,9 @@ def connect_to_cluster(
     Raises ClusterUnreachableError within about `deadline_s`, and RunError if the head stops responding.
     """
     _require_ray()
-    found = _resolve_address(address)
-    _probe_address(found, deadline_s)
+    head = _resolve_address(address)
+    _probe_address(head, deadline_s)
+
     # Suppress Ray's warning about a future change in how it handles GPUs.
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     import ray
@@ -54,22 +55,23 @@ def connect_to_cluster(
     on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         ray.init(
-            found,
+            head,
             namespace=NAMESPACE,
             log_to_driver=show_logs,
             logging_level=logging.ERROR,
         )
     except (ConnectionError, RuntimeError, OSError, ValueError) as error:
         ray.shutdown()
-        raise ClusterUnreachableError(found, _first_line(error)) from error
+        raise ClusterUnreachableError(head, _first_line(error)) from error
     if callable(on_sigterm) and signal.getsignal(signal.SIGTERM) is not on_sigterm:
         signal.signal(signal.SIGTERM, on_sigterm)  # Ray has replaced the caller's handler
+
     try:
         with nullcontext() if show_logs else internals.suppress_ray_messages():
-            yield found.removeprefix(_CLIENT)
+            yield head.removeprefix(_CLIENT)
     except (GetTimeoutError, RpcError) as error:
         raise RunError(
-            f"the head of the cluster at {found} stopped responding ({_first_line(error)}); restart it "
+            f"the head of the cluster at {head} stopped responding ({_first_line(error)}); restart it "
             "if it has exited, and run the same command again"
         ) from error
     finally:
@@ -116,41 +118,48 @@ def _resolve_address(address: str) -> str:
                 "this is not a valid address; use local, auto, HOST:PORT or ray://HOST:PORT",
             )
         return address
-    given = os.environ.get("RAY_ADDRESS", "")
-    if given and given != _AUTO:
-        return _resolve_address(given)
-    here = internals.local_cluster_address()
-    if here is None:
+
+    from_environment = os.environ.get("RAY_ADDRESS", "")
+    if from_environment and from_environment != _AUTO:
+        return _resolve_address(from_environment)
+
+    local_address = internals.local_cluster_address()
+    if local_address is None:
         raise ClusterUnreachableError(
             _AUTO,
             "no cluster runs on this machine, and RAY_ADDRESS is not set; start one (ray start "
             "--head, or ray up), give its address, or use --cluster local",
         )
-    return here
+    return local_address
 
 
 def _probe_address(address: str, deadline_s: float) -> None:
     """Check that Ray's gRPC service is at the address. ray.init() would take a minute to fail."""
     host, _, port = address.removeprefix(_CLIENT).rpartition(":")
-    for way in _hosts_to_probe(address, host):
+    for probed_host in _hosts_to_probe(address, host):
         try:
-            with socket.create_connection((way.strip("[]"), int(port)), min(_DIAL_S, deadline_s)):
+            with socket.create_connection(
+                (probed_host.strip("[]"), int(port)), min(_DIAL_S, deadline_s)
+            ):
                 pass
         except (OSError, OverflowError) as error:
-            what = "check that the cluster is running and the port is correct"
-            if way != host:
-                what = (
-                    f"Ray connects to {way} instead of {host}, but the cluster does not listen there; "
+            advice = "check that the cluster is running and the port is correct"
+            if probed_host != host:
+                advice = (
+                    f"Ray connects to {probed_host} instead of {host}, but the cluster does not listen there; "
                     "to stay on loopback, set RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0 both here and where "
                     "the cluster was started"
                 )
-            raise ClusterUnreachableError(address, f"{_first_line(error)}; {what}") from error
-    if uses_tls():
-        return
+            raise ClusterUnreachableError(address, f"{_first_line(error)}; {advice}") from error
+
+    if not uses_tls():
+        _ping_ray(address, f"{host}:{port}", deadline_s)
+
+
+def _ping_ray(address: str, target: str, deadline_s: float) -> None:
+    """Raise ClusterUnreachableError unless Ray responds at `target`, the host:port of `address`."""
     method = _PING_CLIENT if address.startswith(_CLIENT) else _PING_GCS
-    with grpc.insecure_channel(
-        f"{host}:{port}", options=[("grpc.enable_http_proxy", 0)]
-    ) as channel:
+    with grpc.insecure_channel(target, options=[("grpc.enable_http_proxy", 0)]) as channel:
         try:
             ping = channel.unary_unary(method, bytes, bytes)
             ping(b"", timeout=deadline_s, wait_for_ready=True)

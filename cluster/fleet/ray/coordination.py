@@ -90,17 +90,21 @@ class ActorCoordination:
 
     def _handle_heartbeat_timeout(self, error: ShardUnavailableError) -> None:
         """After a heartbeat timeout, ping the coordinator, and kill it if the ping also times out."""
-        before = self._process
+        suspect = self._process
         self._process = None
-        if before is None or not isinstance(error.__cause__, GetTimeoutError):
+        if suspect is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
+
         longest_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())
         try:
             call_actor("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
-        except ShardUnavailableError as silence:
+        except ShardUnavailableError as ping_error:
             self._timeout.record_restart(self._clock.monotonic_s())
-            if isinstance(silence.__cause__, GetTimeoutError) and self._current_process() == before:
+            if (
+                isinstance(ping_error.__cause__, GetTimeoutError)
+                and self._current_process() == suspect
+            ):
                 logger.warning("the coordinator of %s is hung; restarting it", self._job)
                 kill_hung_actor(self._handle, coordinator_name(self._job))
         else:
-            self._process = before
+            self._process = suspect

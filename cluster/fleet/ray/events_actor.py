@@ -52,7 +52,8 @@ class EventsActor:
     def __init__(self, job: JobText, token: str, is_first: bool) -> None:
         """Start the events service and the joiner. Raises job-file errors or NotSharedError.
 
-        token: See EventsPlace. is_first: Whether this is the first actor of its run.
+        token: See EventsPlace.
+        is_first: Whether this is the first actor of its run.
         """
         set_up_process(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
@@ -63,10 +64,15 @@ class EventsActor:
         self._loop = ClosedLoop(
             plan, SystemClock(), partial(_notify, job.name), _CoordinatorClient(job.name)
         )
-        is_first &= not ray.get_runtime_context().was_current_actor_reconstructed
+
+        # Ray restarts an actor with its original arguments.
+        was_restarted = ray.get_runtime_context().was_current_actor_reconstructed
         try:
             if plan.streams is not None:
-                (_mark_streams if is_first else _check_streams)(plan.streams, job.name, token)
+                if is_first and not was_restarted:
+                    _mark_streams(plan.streams, job.name, token)
+                else:
+                    _check_streams(plan.streams, job.name, token)
             self._loop.start()
         except EventsStartError as error:
             self._error = error
@@ -82,6 +88,7 @@ class EventsActor:
         return self._error is None and not self._ended.is_set()
 
     def held(self) -> tuple[str, dict[str, float]]:
+        """Return this actor's node ID and the resources that it holds there."""
         return local_actor_resources(self._required_resources)
 
     def joining(self) -> JoinStatus | None:

@@ -54,17 +54,18 @@ def monitor_head_node(
     stop = threading.Event()
 
     def watch() -> None:
-        heard_s = clock.monotonic_s()
+        last_response_s = clock.monotonic_s()
         is_reported = False
         while not stop.wait(poll_s):
             now_s = clock.monotonic_s()
             if _accepts_connections(address):
-                heard_s = now_s
+                last_response_s = now_s
                 if is_reported:
                     is_reported = False
                     notify(f"the head of the cluster at {address} is responding again")
                 continue
-            if now_s - heard_s >= limit_s:
+
+            if now_s - last_response_s >= limit_s:
                 notify(
                     f"the head of the cluster at {address} has not responded for {limit_s:g} s, so this "
                     f"command exits. Replicas keep serving for as long as {_RECONNECT} allows on their "
@@ -72,7 +73,7 @@ def monitor_head_node(
                 )
                 end()
                 return
-            if now_s - heard_s >= notify_s and not is_reported:
+            if now_s - last_response_s >= notify_s and not is_reported:
                 is_reported = True
                 notify(f"the head of the cluster at {address} does not respond")
 
@@ -86,8 +87,8 @@ def monitor_head_node(
 
 
 def _reconnect_timeout_s() -> int:
-    given = os.environ.get(_RECONNECT, "")
-    return int(given) if given.isdecimal() else _RECONNECT_DEFAULT_S
+    setting = os.environ.get(_RECONNECT, "")
+    return int(setting) if setting.isdecimal() else _RECONNECT_DEFAULT_S
 
 
 def _accepts_connections(address: str) -> bool:

@@ -27,11 +27,13 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.report import JobResult
+    from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.plan import JobConfig
     from trilith.ps.store.resume import ResumeSpec
 
 _CALL_TIMEOUT_S = 10.0
+# How long to wait for Ray to restart a lost coordinator.
 _RESTART_S = 60.0
 
 
@@ -70,6 +72,7 @@ def launch_job(
             run = launch.replace()  # 2
         else:
             run = launch.attach() or launch.start()  # 3, 4
+
         if address == LOCAL:
             yield run  # the job's processes end with the cluster
             return
@@ -146,11 +149,9 @@ class _JobLauncher:
 
         def call_coordinator(method: str, otherwise: object = None) -> Any:
             """Call a coordinator method, or return `otherwise` if its Trilith version lacks it."""
-            return (
-                call_actor("the coordinator", handle, method, _CALL_TIMEOUT_S)
-                if hasattr(handle, method)
-                else otherwise
-            )
+            if not hasattr(handle, method):
+                return otherwise
+            return call_actor("the coordinator", handle, method, _CALL_TIMEOUT_S)
 
         plan = self.job.config()
         place = None
@@ -160,19 +161,19 @@ class _JobLauncher:
                 call = handle.events_place.options(max_task_retries=-1).remote()
                 place = wait_for_result("the coordinator", "events_place", call, _RESTART_S)
             if call_coordinator("phase") == "handed over":
-                return None  # to a command that was then killed
-            difference, run = (
-                call_coordinator("job").difference(self.job),
-                call_coordinator("run", 0),
-            )
+                return None  # the command that was replacing the job has been killed
+            difference = call_coordinator("job").difference(self.job)
+            run = call_coordinator("run", otherwise=0)
         except ShardUnavailableError as error:
             raise JobRunningError(
                 name, f"its coordinator does not respond ({error.why})"
             ) from error
+
         if difference is None and (self.wanted.epoch is not None or self.wanted.reset):
             difference = "--from and --reset apply only when a job starts"
         if difference is not None:
             raise JobRunningError(name, difference)
+
         if place is not None and place.has_moved(plan):
             self.notify(f"the streams have moved from {place.machine}, so {name} restarts")
             kill_actor(coordinator_name(name))  # it may be waiting for that machine
@@ -180,6 +181,7 @@ class _JobLauncher:
             with suppress(NotReplacedError):  # then the replicas must restart too
                 return self.replace()
             return None
+
         self.notify(
             f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job"
         )
@@ -194,7 +196,8 @@ class _JobLauncher:
         """
         plan = self.job.config()
         _clean_up_job(plan.name, self.notify, self.clock)  # 1
-        return self._start_run(plan, *self._inspect_cluster(plan), run=0)  # 2, 3
+        nodes, events = self._inspect_cluster(plan)  # 2
+        return self._start_run(plan, nodes, events, run=0)  # 3
 
     def replace(self) -> ClusterRun:
         """Replace a job with zero serving downtime.
@@ -222,10 +225,11 @@ class _JobLauncher:
             except BaseException:
                 self.notify(f"no process of {plan.name} was stopped")
                 raise
+
             self.step("stopping the old run, except for its replicas")
-            old = stop_keeping_replicas(plan.name, self.notify)  # 2
-            kill_job_actors(plan.name, self.clock, but=old)
-            run = max((replica.run + 1 for replica in old), default=0)
+            old_replicas = stop_keeping_replicas(plan.name, self.notify)  # 2
+            kill_job_actors(plan.name, self.clock, but=old_replicas)
+            run = max((replica.run + 1 for replica in old_replicas), default=0)
             return self._start_run(plan, nodes, events, run=run)  # 3
 
     def _inspect_cluster(self, plan: JobConfig) -> tuple[list[str], EventsPlace | None]:
@@ -237,6 +241,7 @@ class _JobLauncher:
             raise RunError(
                 "a job on a cluster needs a checkpoint store; add store: {url: ...} to the job file"
             )
+
         self.step("checking the code, Python version and store access of every machine")
         nodes = check_nodes(plan.store.url, self.clock, plan.cluster.start_timeout_s)
         if not plan.needs_ingest_process:
@@ -256,15 +261,12 @@ class _JobLauncher:
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
         from trilith.cluster.fleet.ray.ending import kill_run
-        from trilith.cluster.fleet.ray.names import coordinator_name
         from trilith.cluster.fleet.ray.placement import (
             coordinator_placement,
-            group_node_id,
             job_placements,
             replica_groups,
             reserve_groups,
         )
-        from trilith.cluster.fleet.ray.sharing import SharedPaths
         from trilith.cluster.fleet.ray.spreading import Spreader
 
         name = plan.name
@@ -273,34 +275,28 @@ class _JobLauncher:
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
             request.needs.num_cpus * request.processes for request in job_placements(name, cluster)
         )
+
         try:
             if events is not None:
                 self._start_events(plan, events)  # 1
                 num_cpus += cluster.resources.events.num_cpus
+
             self.step(f"reserving resources on {len(nodes)} machine(s)")
             others = job_placements(name, cluster, replica_groups(name))
-            waiting = cluster.start_timeout_s, self.notify, clock
-            reserve_groups([coordinator_placement(name, cluster)], *waiting, num_cpus=num_cpus)  # 2
+            timeout_s = cluster.start_timeout_s
+            coordinator = coordinator_placement(name, cluster)
+            reserve_groups([coordinator], timeout_s, self.notify, clock, num_cpus=num_cpus)  # 2
             Spreader(name, plan.serve.parts).reserve(
-                others, *waiting, num_cpus=num_cpus, machines_before=len(nodes)
+                others, timeout_s, self.notify, clock, num_cpus=num_cpus, machines_before=len(nodes)
             )
+
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
-            # The first machine is the witness. A joiner without an events service writes the job's source.
-            first = group_node_id(coordinator_name(name))
-            machines = tuple(sorted(nodes, key=lambda node: node != first))
-            readers = (events.node_id(),) if events and events.address is None else ()
-            given = (
-                self.job,
-                SharedPaths(name, plan.store_url or "", machines, readers),
-                DataAccess.generate(clock, encrypt=encrypt),
-                self.wanted,
-                events,
-                run,
-            )
-            handle = make_coordinator(
-                name, CoordinatorActor, given, cluster.resources.coordinator
-            )  # 3
+            paths = _shared_paths(plan, nodes, events)
+            access = DataAccess.generate(clock, encrypt=encrypt)
+            arguments = (self.job, paths, access, self.wanted, events, run)
+            needs = cluster.resources.coordinator
+            handle = make_coordinator(name, CoordinatorActor, arguments, needs)  # 3
         except BaseException:
             self.step("stopping the job's processes")
             kill_run(name, run, self.notify, clock)
@@ -335,6 +331,20 @@ class _JobLauncher:
         )
 
 
+def _shared_paths(plan: JobConfig, nodes: list[str], events: EventsPlace | None) -> SharedPaths:
+    """Describe which machines must see the job's files. The coordinator must already be placed."""
+    from trilith.cluster.fleet.ray.names import coordinator_name
+    from trilith.cluster.fleet.ray.placement import group_node_id
+    from trilith.cluster.fleet.ray.sharing import SharedPaths
+
+    # The witness (see sharing.py) prefers the first machine.
+    coordinator_node = group_node_id(coordinator_name(plan.name))
+    machines = tuple(sorted(nodes, key=lambda node: node != coordinator_node))
+    # A joiner without an events service writes the job's source.
+    readers = (events.node_id(),) if events and events.address is None else ()
+    return SharedPaths(plan.name, plan.store_url or "", machines, readers)
+
+
 def _clean_up_job(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     """Remove everything left of a job, stopping serving replicas gracefully. Raises RunError if any remains."""
     from trilith.cluster.fleet.ray.actors import kill_actor
@@ -343,7 +353,8 @@ def _clean_up_job(job: str, notify: Callable[[str], None], clock: Clock) -> None
     from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
 
     kill_actor(coordinator_name(job))  # it would recreate the replicas
-    if serving := [replica for replica in find_replicas(job) if replica.may_be_serving]:
+    serving = [replica for replica in find_replicas(job) if replica.may_be_serving]
+    if serving:
         notify(
             f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "
             "the new ones are ready"

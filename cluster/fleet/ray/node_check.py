@@ -19,7 +19,7 @@ def describe_node(store: str, marker: str) -> dict[str, Any]:
     import platform
     import socket
 
-    found: dict[str, Any] = {
+    description: dict[str, Any] = {
         "python": platform.python_version(),
         "host": socket.gethostname(),
         "fingerprint": None,
@@ -33,19 +33,20 @@ def describe_node(store: str, marker: str) -> dict[str, Any]:
     try:
         from trilith.base.fingerprint import code_fingerprint
 
-        found["fingerprint"] = code_fingerprint()
-    except Exception as error:  # noqa: BLE001  # whatever it is, it is that machine's fault
-        found["trilith_fault"] = format_error(error)
-        return found
+        description["fingerprint"] = code_fingerprint()
+    except Exception as error:  # noqa: BLE001  # any error makes this machine unfit
+        description["trilith_fault"] = format_error(error)
+        return description
+
     try:
         from trilith.ps.store.opening import open_location
         from trilith.ps.store.records.identity import MARKER_DEADLINE_S, marker_fault
 
         location = open_location(store, deadline_s=MARKER_DEADLINE_S)
-        found["store_fault"] = marker_fault(location, marker)
+        description["store_fault"] = marker_fault(location, marker)
     except Exception as error:  # noqa: BLE001
-        found["store_fault"] = format_error(error)
-    return found
+        description["store_fault"] = format_error(error)
+    return description
 
 
 def is_fixed_size_cluster(port: str, processes: Path = Path("/proc")) -> bool:
@@ -58,12 +59,21 @@ def is_fixed_size_cluster(port: str, processes: Path = Path("/proc")) -> bool:
 
     for file in processes.glob("[0-9]*/cmdline"):
         with suppress(OSError):  # the process has exited
-            words = file.read_text(errors="replace").split("\0")
-            options = dict(word.partition("=")[::2] for word in words)
-            is_autoscaler = any(Path(word).match("ray/autoscaler/*/monitor.py") for word in words)
-            if is_autoscaler and options.get("--gcs-address", "").endswith(f":{port}"):
-                config = options.get("--autoscaling-config")
-                text = Path(config).expanduser().read_text() if config else ""
-                provider = (yaml.safe_load(text) or {}).get("provider")
-                return not provider or "worker_ips" in provider
+            arguments = file.read_text(errors="replace").split("\0")
+            is_autoscaler = any(
+                Path(argument).match("ray/autoscaler/*/monitor.py") for argument in arguments
+            )
+            options = {}
+            for argument in arguments:
+                name, _, value = argument.partition("=")
+                options[name] = value
+            if not is_autoscaler or not options.get("--gcs-address", "").endswith(f":{port}"):
+                continue
+
+            config_path = options.get("--autoscaling-config")
+            text = Path(config_path).expanduser().read_text() if config_path else ""
+            config = yaml.safe_load(text) or {}
+            provider = config.get("provider")
+            # A provider with worker_ips has a fixed list of machines.
+            return not provider or "worker_ips" in provider
     return False

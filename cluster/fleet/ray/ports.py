@@ -29,8 +29,13 @@ _TURN_S = 60.0
 # Writing the sealed blocks depends on the store's speed.
 _SAVE_S = 120.0
 # The deadlines of these methods count only the time in which this work makes no progress.
-_WORK: dict[str, Work] = {"seal": "seal", "save": "save"}
-_WORK |= {"restore": "load", "compare": "load", "roll_back": "load"}
+_WORK: dict[str, Work] = {
+    "seal": "seal",
+    "save": "save",
+    "restore": "load",
+    "compare": "load",
+    "roll_back": "load",
+}
 
 
 def _make_remote_method(
@@ -38,8 +43,8 @@ def _make_remote_method(
 ) -> Callable[Concatenate[ActorPort, P], R]:
     """Return a method of ActorPort that calls the shard server's `method` with this deadline."""
 
-    def call(port: ActorPort, /, *args: P.args, **named: P.kwargs) -> R:
-        return port.call(method, deadline_s, *args, **named)
+    def call(port: ActorPort, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return port.call(method, deadline_s, *args, **kwargs)
 
     return call
 
@@ -97,16 +102,16 @@ class ActorPort:
         method: Callable[Concatenate[ShardServer, P], R],
         deadline_s: float,
         *args: P.args,
-        **named: P.kwargs,
+        **kwargs: P.kwargs,
     ) -> R:
         """Call a method of the shard server in its actor. Raises ShardUnavailableError on a timeout."""
         name = method.__name__
-        requested = submit_call(self._where, self._handle(), name, *args, **named)
+        pending_call = submit_call(self._where, self._handle(), name, *args, **kwargs)
 
         def deadline_extension_s() -> float:
             return time_until_stall_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
 
         response: R = wait_for_result(
-            self._where, name, requested, deadline_s, deadline_extension_s
+            self._where, name, pending_call, deadline_s, deadline_extension_s
         )
         return response

@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 import traceback
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -64,6 +64,7 @@ def private_cluster() -> Iterator[str]:
     for name in _OF_OTHER_CLUSTERS:
         os.environ.pop(name, None)
     os.environ.update(_SETTINGS, RAY_AUTH_TOKEN=secrets.token_hex(32), RAY_TMPDIR=folder)
+
     with (
         Path(folder, "host.log").open("w") as log,
         subprocess.Popen(  # noqa: S603
@@ -87,7 +88,8 @@ def private_cluster() -> Iterator[str]:
                 )
             yield address
         finally:
-            _clean_up(host.pid, folder, keep_logs=address == "")
+            has_failed_to_start = address == ""  # it is None after an interrupted start
+            _clean_up(host.pid, folder, keep_logs=has_failed_to_start)
 
 
 def _logged_cause(folder: Path) -> str:
@@ -128,19 +130,20 @@ def _start_ray() -> str:
     with socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
-        agent = reserved.getsockname()
+        agent_address = reserved.getsockname()
         if sys.platform != "linux":  # only Linux lets the agent bind a reserved port
             reserved.close()
-        is_preset = internals.preset_agent_ports(agent[1])
+
+        is_preset = internals.preset_agent_ports(agent_address[1])
         internals.omit_dashboard_process()
         context = ray.init(
             "local", num_cpus=_NUM_CPUS, include_dashboard=False, log_to_driver=False
         )
+
         while ray.nodes()[0]["Alive"]:
-            with (
-                suppress(OSError),
-                socket.create_connection(agent) if is_preset() else nullcontext(),
-            ):
+            with suppress(OSError):  # the agent does not listen yet
+                if is_preset():
+                    socket.create_connection(agent_address).close()
                 return str(context.address_info["gcs_address"])
             time.sleep(0.1)
     raise RuntimeError("the raylet or its agent has exited")

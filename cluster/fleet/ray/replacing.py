@@ -46,8 +46,9 @@ _CALL_TIMEOUT_S = 10.0
 _TRY_S = 300.0
 # Time for the workers to pause and for the last checkpoint.
 _HAND_OVER_S = 600.0
-_WITH_A_GAP = "stop it (trilith stop) and start it again, which interrupts serving"
-_NOT_NOW = {
+_RESTART_ADVICE = "stop it (trilith stop) and start it again, which interrupts serving"
+# Why a job cannot be replaced, by the phase of its coordinator.
+_BLOCKING_PHASES = {
     "starting": "it is still starting; try again once it is training, or abort that start with Ctrl-C",
     "ended": "it is being stopped; try again, or run trilith stop to remove what is left of it",
 }
@@ -91,20 +92,27 @@ def check_replaceable(
     """
     call_s = max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s)
     _check_coordinator(job.name, call_s)
-    old = [replica for replica in find_replicas(job.name) if replica.may_be_serving]
-    why = _takeover_blocker(plan, old) if old else None
+    old_replicas = [replica for replica in find_replicas(job.name) if replica.may_be_serving]
+    why = _takeover_blocker(plan, old_replicas) if old_replicas else None
     if why is not None:
         raise NotReplacedError(job.name, why)
+
     # Run the check where the source is read, because this machine may not have it.
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     affinity = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
     task = ray.remote(num_cpus=0, max_retries=0)(_check_store).options(scheduling_strategy=affinity)
-    try_s = max(_TRY_S, plan.cluster.start_timeout_s)
+    check_timeout_s = max(_TRY_S, plan.cluster.start_timeout_s)
     wait_for_result(
-        "the cluster", "the check of the source and the store", task.remote(job, wanted), try_s
+        "the cluster",
+        "the check of the source and the store",
+        task.remote(job, wanted),
+        check_timeout_s,
     )
-    _check_free_capacity(plan, events, replica_groups(plan.name) if old else {}, notify)
-    if old and not matches_existing_group(replica_placements(plan.name, plan.cluster, {})[0]):
+
+    _check_free_capacity(plan, events, replica_groups(plan.name) if old_replicas else {}, notify)
+    if old_replicas and not matches_existing_group(
+        replica_placements(plan.name, plan.cluster, {})[0]
+    ):
         notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"
@@ -119,21 +127,23 @@ def stop_keeping_replicas(job: str, notify: Callable[[str], None]) -> list[Found
     handle = find_coordinator(job)
     if handle is not None:
         try:
-            ended = call_actor("the coordinator", handle, "hand_over", _HAND_OVER_S)
+            outcome = call_actor("the coordinator", handle, "hand_over", _HAND_OVER_S)
         except PsError as error:
-            ended = {"unsaved": str(error)}
-        if ended is None:
-            raise NotReplacedError(job, _NOT_NOW["ended"])
-        if ended.get("unsaved") is not None:
+            outcome = {"unsaved": str(error)}
+
+        if outcome is None:
+            raise NotReplacedError(job, _BLOCKING_PHASES["ended"])
+        if outcome.get("unsaved") is not None:
             notify(
                 "the new run resumes from the newest checkpoint and retrains on later records: "
-                f"{ended['unsaved']}"
+                f"{outcome['unsaved']}"
             )
-        elif ended:
-            notify(f"the old run has ended after {ended['examples']:,} examples, all saved")
-    old = [replica for replica in find_replicas(job) if replica.may_be_serving]
-    detach_replicas(old)
-    return old
+        elif outcome:
+            notify(f"the old run has ended after {outcome['examples']:,} examples, all saved")
+
+    old_replicas = [replica for replica in find_replicas(job) if replica.may_be_serving]
+    detach_replicas(old_replicas)
+    return old_replicas
 
 
 def _check_coordinator(job: str, call_s: float) -> None:
@@ -143,31 +153,38 @@ def _check_coordinator(job: str, call_s: float) -> None:
     if not hasattr(handle, "hand_over"):
         raise NotReplacedError(
             job,
-            f"the running job uses an older release that cannot hand over to a new run; {_WITH_A_GAP}",
+            f"the running job uses an older release that cannot hand over to a new run; {_RESTART_ADVICE}",
         )
     try:
         phase = call_actor("the coordinator", handle, "phase", call_s)
     except ShardUnavailableError as error:
-        raise NotReplacedError(job, f"{error}; try again, or {_WITH_A_GAP}") from error
-    if phase in _NOT_NOW:
-        raise NotReplacedError(job, _NOT_NOW[phase])
+        raise NotReplacedError(job, f"{error}; try again, or {_RESTART_ADVICE}") from error
+    if phase in _BLOCKING_PHASES:
+        raise NotReplacedError(job, _BLOCKING_PHASES[phase])
 
 
-def _takeover_blocker(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
+def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> str | None:
     """Return why the new run's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
-        return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"
-    for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes or 1)):
-        if max([new, *(replica.state[key] for replica in old if replica.state is not None)]) > 1:
-            return (
-                f"replicas cannot be replaced if either run sets serve.{key} above 1; {_WITH_A_GAP}"
-            )
-    placed = max((numbers.stop for numbers in replica_groups(plan.name).values()), default=0)
-    if plan.cluster.replicas_apart == "required" and replicas > placed:
+        return (
+            f"the old run has replicas but the new run has none; add replicas, or {_RESTART_ADVICE}"
+        )
+
+    old_states = [replica.state for replica in old_replicas if replica.state is not None]
+    new_settings = {"parts": plan.serve.parts, "processes": plan.serve.processes or 1}
+    for key, new_value in new_settings.items():
+        old_values = [state[key] for state in old_states]
+        if max([new_value, *old_values]) > 1:
+            return f"replicas cannot be replaced if either run sets serve.{key} above 1; {_RESTART_ADVICE}"
+
+    reserved_replicas = max(
+        (numbers.stop for numbers in replica_groups(plan.name).values()), default=0
+    )
+    if plan.cluster.replicas_apart == "required" and replicas > reserved_replicas:
         return (
             "added replicas cannot be guaranteed separate machines; set cluster.replicas_apart to "
-            f"preferred, or {_WITH_A_GAP}"
+            f"preferred, or {_RESTART_ADVICE}"
         )
     return None
 
@@ -186,17 +203,19 @@ def _check_free_capacity(
     resources = plan.cluster.resources
     held = _ungrouped_resources(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
     free = free_resources_after_stop(job, held, but=kept)
-    beside: list[tuple[str | None, str, ResourcesSection]] = []
+
+    ungrouped: list[tuple[str | None, str, ResourcesSection]] = []
     if events is not None:
-        beside.append((events.node_id(), "the events service", resources.events))
-    beside.append((None, "the coordinator", resources.coordinator))
-    missing = unplaceable_groups(job_placements(job, plan.cluster, kept), beside, free)
+        ungrouped.append((events.node_id(), "the events service", resources.events))
+    ungrouped.append((None, "the coordinator", resources.coordinator))
+    missing = unplaceable_groups(job_placements(job, plan.cluster, kept), ungrouped, free)
     if not missing:
         return
-    has = "; ".join(format_resources(resources) for resources in free.values())
+
+    free_text = "; ".join(format_resources(resources) for resources in free.values())
     why = (
         f"even after the old run stops, there are no resources for {describe_requests(missing)} (free per "
-        f"machine: {has})"
+        f"machine: {free_text})"
     )
     if not can_autoscale():
         raise NotReplacedError(
@@ -208,9 +227,9 @@ def _check_free_capacity(
 
 def _ungrouped_resources(job: str, call_s: float) -> list[Any]:
     """Return the node and resources of each of the job's actors that runs outside a placement group."""
-    found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
+    actors = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
     return [
         call_actor(name, handle, "held", call_s)
-        for name, handle in found
+        for name, handle in actors
         if hasattr(handle, "held")
     ]

@@ -105,23 +105,28 @@ class RayTasks:
     ) -> list[R]:
         """Run the tasks in parallel. Raises StoreUnavailableError if every attempt at a task fails."""
         expected = _Expected(self._url, write_marker(location), code_fingerprint())
-        attention = Stopwatch(self._clock)
+        stopwatch = Stopwatch(self._clock)
         attempts: list[_Attempt[R]] = []
         try:
-            attempts.extend(self._start(task, 1, expected, 0.0) for task in tasks)
-            while running := [
-                attempt.heartbeats for attempt in attempts if not attempt.last.is_last
-            ]:
+            for task in tasks:
+                first_attempt = self._start(task, 1, expected, 0.0)
+                attempts.append(first_attempt)
+
+            while not all(attempt.last.is_last for attempt in attempts):
                 if self._is_closed():
                     raise StoreUnavailableError(f"{tasks[0].action} was cancelled: the job ended")
+
+                # Wait for the first heartbeat, and then collect all that have arrived.
+                running = [attempt.heartbeats for attempt in attempts if not attempt.last.is_last]
                 ray.wait(running, timeout=_POLL_S)
                 ready = set(ray.wait(running, num_returns=len(running), timeout=0)[0])
-                now_s = attention.elapsed_s()
-                for place, attempt in enumerate(attempts):
+
+                now_s = stopwatch.elapsed_s()
+                for index, attempt in enumerate(attempts):
                     try:
                         self._poll(attempt, now_s, has_news=attempt.heartbeats in ready)
                     except _LostError as error:
-                        attempts[place] = self._retry(attempt, str(error), expected, now_s)
+                        attempts[index] = self._retry(attempt, str(error), expected, now_s)
                 if on_written is not None:
                     on_written(sum(attempt.last.written_bytes for attempt in attempts))
         finally:
@@ -136,7 +141,7 @@ class RayTasks:
         """Start one attempt at a task. Only the first attempt is placed on the shard's machines."""
         strategy: object = "SPREAD"
         if number == 1:
-            with suppress(ValueError):
+            with suppress(ValueError):  # the shard has no placement group
                 group = get_placement_group(shard_group_name(self._job, task.shard))
                 strategy = PlacementGroupSchedulingStrategy(group)
         remote = _remote_task().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
@@ -150,6 +155,7 @@ class RayTasks:
             if now_s - attempt.heard_s > self._timeout_s:
                 raise _LostError(f"the Ray task sent no heartbeat for {self._timeout_s:g} s")
             return
+
         try:
             attempt.last = ray.get(next(attempt.heartbeats), timeout=self._timeout_s)
         except RayTaskError as error:
