@@ -20,9 +20,12 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.history import SampleSeries, StatusHistory
     from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.snapshot import JobSnapshot
+    from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # Significant digits to keep, which is enough for display.
 _DIGITS = 5
+# Large values, such as timestamps, keep all their digits.
+_UNROUNDED_FROM = 1e6
 
 
 def status_json(
@@ -36,7 +39,7 @@ def status_json(
     """Encode the job's state and its metrics after `after_s` as JSON. `coarse` selects the one-day history."""
     status = job.status
     recent = history.lately
-    found: dict[str, Any] = {
+    document: dict[str, Any] = {
         "job": status.job,
         "model": status.model,
         "version": status.version,
@@ -69,28 +72,7 @@ def status_json(
             }
             for shard in status.shards
         ],
-        "replicas": [
-            {
-                "replica": replica.replica,
-                "address": replica.status.address,
-                "node": replica.node,
-                "ready": replica.status.ready,
-                "epochs": replica.status.epochs,
-                "rows": replica.status.rows,
-                "age_s": replica.status.age_s,
-                "layers_age_s": replica.status.layers_age_s,
-                "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
-                "staleness_p99_s": replica.status.staleness_p99_s,
-                "answered": replica.counts.requests.success_count,
-                "failed": replica.counts.requests.calls - replica.counts.requests.success_count,
-                "unused_impressions": replica.counts.requests.unused_impressions,
-                "dropped_impressions": dict(replica.counts.requests.dropped_impressions),
-                "error": replica.status.last_error,
-                "serving_pid": replica.status.serving_pid,
-                "why_in_threads": replica.status.why_in_threads,
-            }
-            for replica in job.replicas
-        ],
+        "replicas": [_replica_to_json(replica) for replica in job.replicas],
         "workers": [
             {
                 "worker": worker.worker,
@@ -108,15 +90,43 @@ def status_json(
         "tables": _tables_to_json(job),
         "store": None if status.store is None else asdict(status.store),
         "guard": None if status.guard is None else asdict(status.guard),
-        "joined": None
-        if job.joined is None
-        else {**asdict(job.joined), "waiting": job.joined.waiting_count},
+        "joined": _join_counts_to_json(job),
         "lately": {"by_code": recent.by_code},
         "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),
         "history": _history_to_json(history.series(after_s, coarse=coarse)),
     }
-    return json.dumps(_json_safe(found), separators=(",", ":")).encode()
+    return json.dumps(_json_safe(document), separators=(",", ":")).encode()
+
+
+def _replica_to_json(replica: ReplicaHeartbeat) -> dict[str, Any]:
+    status = replica.status
+    requests = replica.counts.requests
+    return {
+        "replica": replica.replica,
+        "address": status.address,
+        "node": replica.node,
+        "ready": status.ready,
+        "epochs": status.epochs,
+        "rows": status.rows,
+        "age_s": status.age_s,
+        "layers_age_s": status.layers_age_s,
+        "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
+        "staleness_p99_s": status.staleness_p99_s,
+        "answered": requests.success_count,
+        "failed": requests.calls - requests.success_count,
+        "unused_impressions": requests.unused_impressions,
+        "dropped_impressions": dict(requests.dropped_impressions),
+        "error": status.last_error,
+        "serving_pid": status.serving_pid,
+        "why_in_threads": status.why_in_threads,
+    }
+
+
+def _join_counts_to_json(job: JobSnapshot) -> dict[str, Any] | None:
+    if job.joined is None:
+        return None
+    return {**asdict(job.joined), "waiting": job.joined.waiting_count}
 
 
 def _tables_to_json(job: JobSnapshot) -> list[dict[str, Any]]:
@@ -143,7 +153,7 @@ def _json_safe(value: Any) -> Any:
     if isinstance(value, float):
         if not math.isfinite(value):
             return None
-        return value if abs(value) >= 1e6 else float(f"{value:.{_DIGITS}g}")
+        return value if abs(value) >= _UNROUNDED_FROM else float(f"{value:.{_DIGITS}g}")
     if isinstance(value, dict):
         return {str(key): _json_safe(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     _Labels = Mapping[str, object]
     _Sample = tuple[_Labels, float | None]
 
-_BOUNDS = (*(f"{bound:g}" for bound in LATENCY_BUCKETS_S), "+Inf")
+_LATENCY_BOUNDS = (*(f"{bound:g}" for bound in LATENCY_BUCKETS_S), "+Inf")
 _GUARD_STATES = ("learning", "watching", "holding")
-_STATES = (
+_JOB_STATES = (
     *("starting", "training", "paused", "finished", "stopped", "failed"),
     *("failing over", "rolling back", "resharding", CATCHING_UP),
 )
@@ -62,14 +62,17 @@ class JobMetrics:
     def collect(self) -> Iterator[Metric]:
         job = self._take()
         yield from _job_metrics(job)
-        saved = (
+
+        # These counters can fall when the job returns to a checkpoint, which Prometheus would take for a reset.
+        checkpointed = (
             _closed_loop_metrics(job.status.metrics),
             _training_metrics(job),
             _shard_metrics(job),
             _joiner_metrics(job.joined),
         )
-        for family in chain(*saved):
+        for family in chain(*checkpointed):
             yield self._counters.make_monotonic(family, job)
+
         yield from _serving_metrics(job.replicas)
         yield from _model_metrics(job.status.models)
         yield from _store_and_guard_metrics(job.status)
@@ -93,17 +96,21 @@ def _declared_metrics(
     record_type: type, records: Sequence[tuple[_Labels, object]]
 ) -> Iterator[Metric]:
     """Yield the families that a class declares, with the samples of these labelled records."""
+    # Fields with the same kind, series name and description share a family.
     families: dict[tuple[str, str, str], list[_Sample]] = {}
     for name, spec in declared_metrics(record_type).items():
         if spec.series is None:
             continue
         samples = families.setdefault((spec.kind, spec.series, spec.description), [])
-        for labels, record in records:
-            labels = {**labels, **spec.labels}
+        for record_labels, record in records:
+            labels = {**record_labels, **spec.labels}
             value = getattr(record, name)
             if spec.by is None:
-                samples.append((labels, value / 1e6 if value and name.endswith("_us") else value))
+                if value and name.endswith("_us"):
+                    value = value / 1e6  # Prometheus uses seconds
+                samples.append((labels, value))
             else:
+                # The value is a mapping, whose keys become the label `spec.by`.
                 values = {**dict.fromkeys(spec.keys, 0), **value}
                 samples += [({**labels, spec.by: key}, values[key]) for key in values]
     return (_metric_family(*declaration, samples) for declaration, samples in families.items())
@@ -120,18 +127,22 @@ def _job_metrics(job: JobSnapshot) -> Iterator[Metric]:
     text = "Always 1. The labels give the job name, the model, the Trilith version and the coordinator's host."
     yield _gauge("job_info", text, [({**info, "host": status.host}, 1)])
     text = "1 for the job's current state, 0 for the other states."
-    yield _gauge("job_state", text, _state_samples(status.phase, _STATES))
+    yield _gauge("job_state", text, _state_samples(status.phase, _JOB_STATES))
+
     levels = [problem.level for problem in problems]
     text = "Number of current problems on the status page, by level."
     yield _gauge("job_problems", text, [({"level": key}, levels.count(key)) for key in LEVELS])
+
+    # A problem that has a cause is an effect, so its label "cause" is "no".
     kinds = dict.fromkeys(
-        (found.kind, found.level, "no" if found.cause else "yes") for found in problems
+        (problem.kind, problem.level, "no" if problem.cause else "yes") for problem in problems
     )
     yield _gauge(
         "job_problem",
         "1 for each kind of current problem. The label cause is yes for a root cause and no for an effect.",
         [({"kind": kind, "level": level, "cause": cause}, 1) for kind, level, cause in kinds],
     )
+
     yield _gauge(
         "job_process_up",
         "1 if a process of the job is up, 0 if it has exited or hangs.",
@@ -142,8 +153,8 @@ def _job_metrics(job: JobSnapshot) -> Iterator[Metric]:
 def _process_names(job: JobSnapshot) -> list[str]:
     wanted = job.wanted
     names = [
-        f"shard-{s}.{instance}"
-        for s in range(wanted.shards)
+        f"shard-{shard}.{instance}"
+        for shard in range(wanted.shards)
         for instance in range(1 + wanted.standbys)
     ]
     names += [f"worker-{number}" for number in range(wanted.workers)]
@@ -155,6 +166,7 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
     for name in ("requests", "clicks"):
         text = f"The closed loop's {name}, counted when training reads their examples."
         yield _counter(f"loop_{name}", text, [({}, metrics.get(f"loop_{name}"))])
+
     for name, text in (
         ("value_per_request", "Realized value per request, if the job ranks by value."),
         ("clicks_per_request", "Clicks per request of the closed loop."),
@@ -167,6 +179,7 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         total = metrics.get(f"loop_{name}")
         recent = metrics.get(f"loop_recent_{name}")
         yield _gauge(f"loop_{name}", text, [({"over": "all"}, total), ({"over": "recent"}, recent)])
+
     for name, text in (
         ("pending_requests", "Requests that still await a late label."),
         ("catalog_items", "Items in the catalog at the latest impression."),
@@ -178,9 +191,11 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         "Time from entering the catalog to the first impression, for the latest new items.",
         [({"quantile": p / 100}, metrics.get(f"loop_new_item_wait_p{p}_s")) for p in (50, 90)],
     )
-    for at, name in enumerate(("impressions", "clicks")):
+
+    for column, name in enumerate(("impressions", "clicks")):
         samples = [
-            ({"source": source}, counts[at]) for source, *counts in candidate_source_counts(metrics)
+            ({"source": source}, counts[column])
+            for source, *counts in candidate_source_counts(metrics)
         ]
         text = f"The closed loop's {name}, by the candidate source of the item."
         yield _counter(f"loop_source_{name}", text, samples)
@@ -190,18 +205,14 @@ def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
     yield from _declared_metrics(JobStatus, [({}, job.status)])
     yield from _declared_metrics(TrainingCounters, [({}, job.counters)])
     yield from _declared_metrics(
-        WorkerHeartbeat, [({"worker": beat.worker}, beat) for beat in job.workers]
+        WorkerHeartbeat, [({"worker": heartbeat.worker}, heartbeat) for heartbeat in job.workers]
     )
     yield _gauge(
         "training_quality",
         "Progressive validation metrics, over all examples and over the latest closed event-time window.",
-        [
-            ({"metric": metric, "over": "window" if "window_" in name else "all"}, value)
-            for name, value in job.status.metrics.items()
-            for metric in [name.removeprefix("window_")]
-            if not name.startswith("loop_")
-        ],
+        _quality_samples(job.status.metrics),
     )
+
     skew = WorkerSkew.from_shards(job.status.shards)
     text = "Recent mean of the batches applied between a batch's pull and its push."
     yield _gauge("training_gradient_delay_batches", text, [({}, skew.gradient_delay)])
@@ -211,6 +222,16 @@ def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
         "Batches that got no statistics or histories, because their worker was behind the others."
     )
     yield _counter("training_batches_behind", text, [({}, skew.batches_behind)])
+
+
+def _quality_samples(metrics: Mapping[str, float | None]) -> list[_Sample]:
+    samples: list[_Sample] = []
+    for name, value in metrics.items():
+        if name.startswith("loop_"):
+            continue  # see _closed_loop_metrics()
+        period = "window" if "window_" in name else "all"
+        samples.append(({"metric": name.removeprefix("window_"), "over": period}, value))
+    return samples
 
 
 def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:
@@ -225,6 +246,7 @@ def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:
             if status.standby_epoch is not None
         ],
     )
+
     tables = [
         ({"shard": shard, "table": table.name}, table)
         for shard, statuses in job.tables.items()
@@ -241,22 +263,24 @@ def _joiner_metrics(joined: JoinCounts | None) -> Iterator[Metric]:
 
 
 def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:
-    replicas = [({"replica": beat.replica}, beat) for beat in heartbeats]
+    replicas = [({"replica": heartbeat.replica}, heartbeat) for heartbeat in heartbeats]
     yield from _declared_metrics(
-        ReplicaStatus, [(labels, beat.status) for labels, beat in replicas]
+        ReplicaStatus, [(labels, heartbeat.status) for labels, heartbeat in replicas]
     )
     yield from _declared_metrics(
-        ReplicaCounts, [(labels, beat.counts) for labels, beat in replicas]
+        ReplicaCounts, [(labels, heartbeat.counts) for labels, heartbeat in replicas]
     )
-    requests = [(labels, beat.counts.requests) for labels, beat in replicas]
+    requests = [(labels, heartbeat.counts.requests) for labels, heartbeat in replicas]
     yield from _declared_metrics(RequestCounts, requests)
+
     latency = HistogramMetricFamily(
         "trilith_serving_prediction_seconds",
         "Latency of Predict and Recommend requests.",
         labels=("replica",),
     )
     for labels, counts in requests:
-        if buckets := list(zip(_BOUNDS, accumulate(counts.by_latency), strict=False)):
+        buckets = list(zip(_LATENCY_BOUNDS, accumulate(counts.by_latency), strict=False))
+        if buckets:
             latency.add_metric([str(labels["replica"])], buckets, counts.total_s)
     yield latency
 
@@ -266,10 +290,12 @@ def _model_metrics(served: Sequence[ServedModel]) -> Iterator[Metric]:
     yield from _declared_metrics(ServedModel, models)
     text = "1 for the live model, 0 for challengers."
     yield _gauge("model_live", text, [(labels, model.label == "live") for labels, model in models])
+
     trainers = [(labels, model.trainer) for labels, model in models if model.trainer is not None]
     yield from _declared_metrics(Trainer, trainers)
     states = (
-        _state_samples(job.state, get_args(TrainerState), **labels) for labels, job in trainers
+        _state_samples(trainer.state, get_args(TrainerState), **labels)
+        for labels, trainer in trainers
     )
     text = "1 for the current state of the job that trains a model."
     yield _gauge("model_trainer_state", text, chain.from_iterable(states))
