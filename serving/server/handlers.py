@@ -68,9 +68,6 @@ _LONGEST_WAIT_S = 60.0
 _LOADING_S = 0.25
 # How long start() waits for the item catalog.
 _LONGEST_LOAD_S = 600.0
-# A Recommend request takes milliseconds if it returns and scans at most this many items.
-_BRIEF_K = 100
-_BRIEF_SCAN = 100_000
 
 # The limit on running plus waiting explanations, each of which occupies a thread.
 MOST_EXPLANATIONS = 64
@@ -292,16 +289,6 @@ class ModelHandlers:
     ) -> pb.RecommendResponse:
         """Return the top-k items for the request's context."""
         return self._run_with_metrics("Recommend", self._recommend, request, caller, assignment)
-
-    def recommends_briefly(self, request: pb.RecommendRequest) -> bool:
-        """Return whether a request cannot wait for the catalog, and takes about as long as any other."""
-        if self.recommender is None:
-            return True
-        is_large = max(request.k, request.explore.places) > _BRIEF_K
-        if not self.recommender.is_loaded or request.max_per or is_large:
-            return False
-        may_scan = request.where or request.similar_to
-        return not may_scan or len(self.recommender.keeper.catalog) <= _BRIEF_SCAN
 
     def get_items(self, request: pb.GetItemsRequest) -> pb.GetItemsResponse:
         """Describe or list the model's items."""

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from google.protobuf.message import DecodeError
-
-from trilith.serving import predict_pb2 as pb
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit, split_key
 
@@ -14,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.model.columns.missing import MissingStrings
+    from trilith.serving import predict_pb2 as pb
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.handlers import ModelHandlers
 
@@ -74,19 +72,6 @@ class ModelRouter:
             model.register_models(by_name.values())
         self.never_waits = all(model.never_waits for model in by_name.values())
         self._models = _RoutingState(by_name[split.live], by_name, split)
-
-    def may_be_brief(self, method: str, body: bytes) -> bool:
-        """Return whether a gRPC call may run in the accepting thread (base.rpc.brief_calls)."""
-        if not self.never_waits:
-            return False
-        if method != "Recommend":
-            return method == "Predict"
-
-        try:
-            request = pb.RecommendRequest.FromString(body)
-        except DecodeError:
-            return False
-        return all(model.recommends_briefly(request) for model in self._models.by_name.values())
 
     def decode(self, body: bytes) -> Routed:
         """Choose the model for a serialized PredictRequest, and return it with the decoded request.

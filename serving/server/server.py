@@ -70,7 +70,7 @@ class PredictServer(ModelServer):
         self._while_serving = ExitStack()
 
         self._own_handlers = self._build_handlers(predictor, lock=None, own=None)
-        router = self.router = ModelRouter(
+        self.router = ModelRouter(
             self._own_handlers, self.config.split_columns, predictor.spec.missing
         )
 
@@ -89,7 +89,6 @@ class PredictServer(ModelServer):
             ),
             self._register_services,
             rejected=self.metrics.observe_rejection,
-            never_waits=router.may_be_brief,
         )
         self._http = None if self.config.http_port is None else self._http_server()
 

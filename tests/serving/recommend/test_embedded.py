@@ -11,7 +11,6 @@ from tests.e2e.jobs import TORCH
 from tests.seeds import seed_of
 from tests.serving.recommend.reference_embedded import ReferenceRetriever, context_query
 from trilith.base.clock import SystemClock
-from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict.query import build_query_rules
@@ -20,10 +19,7 @@ from trilith.serving.recommend.messages import Between, Not, build_recommend_req
 from trilith.serving.recommend.recommender import build_recommender
 from trilith.serving.recommend.request_rules import parse_context_query
 from trilith.serving.replica.served_blocks import build_replica
-from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impression_records import LoggedResponse, build_impressions
-from trilith.serving.server.metrics import ServingMetrics
-from trilith.serving.server.router import ModelRouter
 
 pytestmark = pytest.mark.system
 
@@ -242,21 +238,3 @@ def test_usual_request_needs_no_arrow_and_skips_an_item_that_has_just_lost_its_n
 
     monkeypatch.setattr(embedded_shortlist, "decode_names", without_lost)
     assert respond(*given).items[:-1] == others
-
-
-def test_only_small_requests_are_brief_and_only_once_the_catalog_has_loaded(with_lists):
-    predictor = with_lists[0]
-    handlers = ModelHandlers(predictor, ServingMetrics(predictor.replica), SystemClock(), 1_000)
-    router = ModelRouter(handlers, (), predictor.spec.missing)
-    requests = [pb.RecommendRequest(**keys) for keys in ({}, {"k": 101}, {"max_per": {"brand": 1}})]
-    bodies = [*(request.SerializeToString() for request in requests), b"\xff"]
-    assert not any(router.may_be_brief("Recommend", body) for body in bodies)
-    handlers.start(wait=True)
-    handlers.close()
-    # The model has had no request, like a challenger without a share of the traffic.
-    assert [router.may_be_brief("Recommend", body) for body in bodies] == [
-        True,
-        False,
-        False,
-        False,
-    ]

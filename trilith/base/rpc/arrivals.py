@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.rpc.backlog import BacklogEstimator
-    from trilith.base.rpc.brief_calls import FastCallDispatcher
     from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
     from trilith.base.rpc.slow_clients import UnfinishedCalls
     from trilith.base.rpc.stream_window import StreamLimits
@@ -34,7 +33,8 @@ _BEHIND = "this server is overloaded; try another server, or reduce the request 
 # gRPC's call limit does not count calls that arrived slowly, so they are rejected beyond this queue length.
 _MOST_WAITING = 64
 # More than _QUEUE waiting calls count as a queue, and continue to for _QUEUE_S seconds.
-_QUEUE, _QUEUE_S = 4, 1.0
+_QUEUE = 4
+_QUEUE_S = 1.0
 
 
 def _abort_overloaded(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
@@ -71,17 +71,15 @@ class ReceiveFirstExecutor:
         rejected: Callable[[str, grpc.StatusCode], None],
         backlog: BacklogEstimator,
         windows: StreamLimits,
-        brief: FastCallDispatcher,
         *,
         bounds_wait: bool,
     ) -> None:
-        """Limit the total size of in-flight requests to max_bytes. See Intake for the other arguments."""
+        """Limit the total size of in-flight requests to max_bytes. See AdmissionInterceptor for the other arguments."""
         self._threads = threads
         self._unfinished = unfinished
         self._rejected = rejected
         self._backlog = backlog
         self._windows = windows
-        self._brief = brief
         self._bounds_wait = bounds_wait
         self._lock = threading.Lock()
         self._bytes_left = max_bytes
@@ -97,6 +95,7 @@ class ReceiveFirstExecutor:
             if self._windows.can_reduce_limit:
                 self._windows.reduce_limit(call.raw_call, call.peer)
             return None
+
         if method is None or self._is_backlogged():
             return self._threads.submit(fn, *args, **kwargs)
         job = self._threads.create_call()
@@ -109,7 +108,7 @@ class ReceiveFirstExecutor:
                 self._threads.detach(job)
                 return
             job.work = call.with_request(self.admit(body, was_slow=not job.is_counted))
-            self._brief.schedule(job, method, body or b"")
+            self._threads.schedule(job)
 
         self._unfinished.add(call, job)
         call.receive(on_request_received, _log_start_failure)

@@ -22,7 +22,8 @@ LEAST_S = 0.1
 # The weight of the newest response in the moving average, which spans about 20 responses.
 _NEWEST = 0.05
 # A response slower than _STILL_S and _STILL times the average indicates a paused process.
-_STILL_S, _STILL = 0.1, 10.0
+_STILL_S = 0.1
+_STILL = 10.0
 # The shortest deadline is remembered for one to two such periods.
 _PERIOD_S = 2.0
 

@@ -38,16 +38,15 @@ class ScheduledCall:
 
     is_counted: Whether the call counts toward gRPC's limit on concurrent calls.
     is_busy: Whether the call occupies an active thread.
-    is_brief: Whether the call only computes (base.rpc.brief_calls). It must be set before the call begins.
     """
 
-    __slots__ = ("_lock", "_when_done", "is_brief", "is_busy", "is_counted", "work")
+    __slots__ = ("_lock", "_when_done", "is_busy", "is_counted", "work")
 
     def __init__(self, lock: threading.Lock, work: Callable[[], Any] | None = None) -> None:
         """Create a call whose state is protected by the pool's `lock`."""
         self.work = work
         self.is_counted = True
-        self.is_busy = self.is_brief = False
+        self.is_busy = False
         self._lock = lock
         self._when_done: Callable[[ScheduledCall], object] | None = None
 
@@ -104,7 +103,7 @@ class CallThreadPool:
         self._lock = threading.Lock()
         self._queue: deque[ScheduledCall] = deque()
         self._idle_workers: list[_Worker] = []
-        self._busy_count = self._busy_long_count = 0
+        self._busy_count = 0
         self._detached_count = 0
         self._current = threading.local()
         self.pressed = threading.Event()
@@ -131,11 +130,6 @@ class CallThreadPool:
         return len(self._queue)
 
     @property
-    def all_calls_brief(self) -> bool:
-        """Whether no call is queued, and all active calls are brief."""
-        return not self._busy_long_count and not self._queue
-
-    @property
     def current_call(self) -> ScheduledCall:
         """The call that runs in this thread."""
         job: ScheduledCall = self._current.job
@@ -150,7 +144,6 @@ class CallThreadPool:
             if job.is_busy:
                 job.is_busy = False
                 self._busy_count -= 1
-                self._busy_long_count -= not job.is_brief
                 self._detached_count += 1
                 self._start_queued_calls()
         job.notify_done()
@@ -189,7 +182,6 @@ class CallThreadPool:
         job = self._queue.popleft()
         job.is_busy = True
         self._busy_count += 1
-        self._busy_long_count += not job.is_brief
         return job
 
     def _run_worker(self, first: ScheduledCall) -> None:
@@ -208,7 +200,6 @@ class CallThreadPool:
             job.is_counted = False
             if job.is_busy:
                 self._busy_count -= 1
-                self._busy_long_count -= not job.is_brief
             else:
                 self._detached_count -= 1
             if self._queue and self._can_start_call():

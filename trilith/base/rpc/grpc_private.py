@@ -1,8 +1,8 @@
 """All uses of gRPC's private API, and a self-test that checks whether that API still works.
 
-By default, gRPC gives each call a thread that then waits for the request. That adds two thread switches per
-call, up to 10 % of its time, and ties up a thread for each slow client. Rejections need a thread too. The
-public API offers no alternative, so servers receive requests themselves and run their own event loop.
+By default, gRPC gives each call a thread that then waits for the request, and a rejection needs a thread too. The
+public API offers no alternative, so servers receive requests and reject calls themselves. This gains about 5% at
+normal load, but an overloaded server responds in time several times as often (docs/reference/benchmarks.md#private-apis).
 
 Any grpcio release may break this, so each process first makes a few test calls (private_api_works). If
 they fail, it logs a warning and falls back to the public API.
@@ -16,11 +16,11 @@ import time
 from functools import cache, partial
 from importlib import import_module
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from trilith.base.rpc.call_threads import CallThreadPool, ScheduledCall
+from trilith.base.rpc.call_threads import CallThreadPool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,8 +29,6 @@ logger = logging.getLogger(__name__)
 
 # The timeout of a self-test call. It needs a millisecond, but a busy machine must not fail the test.
 _TIMEOUT_S = 5.0
-# How often the idle loop checks for shutdown, and how many events it handles in a row while work waits.
-_POLL_S, _MOST_EVENTS = 1.0, 64
 _SERVICE = "trilith.Trial"
 
 
@@ -41,7 +39,8 @@ def _try_import(name: str) -> Any:
         return None  # the self-test reports this
 
 
-_server, _cygrpc = _try_import("grpc._server"), _try_import("grpc._cython.cygrpc")
+_server = _try_import("grpc._server")
+_cygrpc = _try_import("grpc._cython.cygrpc")
 
 
 class NewCall:
@@ -116,57 +115,6 @@ class NewCall:
         return partial(self._run, work, event, state, behavior, lambda: request, *rest)
 
 
-class IdleWork(Protocol):
-    """A queue of work that the gRPC server's event loop thread runs while it is idle."""
-
-    def __len__(self) -> int:
-        """Return the number of queued items."""
-        ...
-
-    def process_one(self) -> None:
-        """Process one queued work item. Implementations must not raise."""
-        ...
-
-
-def start_with_idle_work(server: grpc.Server, between: IdleWork) -> None:
-    """Start a server like server.start(), with an event loop that runs `between` while it is idle."""
-    state = cast("Any", server)._state  # noqa: SLF001
-    with state.lock:
-        state.server.start()
-        state.stage = _server._ServerStage.STARTED  # noqa: SLF001
-        for method in state.registered_method_handlers:
-            _server._request_registered_call(state, method)  # noqa: SLF001
-        _server._request_call(state)  # noqa: SLF001
-    # Look these up here, so that the self-test notices if they are missing.
-    steps = _server._process_event_and_continue, _server._begin_shutdown_once  # noqa: SLF001
-    arguments = state, between, _cygrpc.CompletionType.queue_timeout, *steps
-    threading.Thread(target=_run_event_loop, args=arguments, name="calls", daemon=True).start()
-
-
-def _run_event_loop(
-    state: Any,
-    between: IdleWork,
-    no_event: int,
-    process: Callable[[Any, Any], bool],
-    shut_down: Callable[[Any], None],
-) -> None:
-    """Run a server's event loop until the server stops."""
-    events = 0
-    while True:
-        # Poll with 0, because with the current time gRPC would wait for the next millisecond.
-        event = state.completion_queue.poll(0.0 if between else time.time() + _POLL_S)
-        if state.server_deallocated:
-            shut_down(state)
-        is_idle = event.completion_type == no_event
-        if not is_idle and not process(state, event):
-            return
-        del event  # it references its call, which would delay shutdown
-        events = events + 1 if between else 0
-        if between and (is_idle or events > _MOST_EVENTS):
-            between.process_one()
-            events = 0
-
-
 @cache
 def private_api_works() -> bool:
     """Return whether this module works with the installed grpcio. A quick self-test runs once."""
@@ -175,7 +123,7 @@ def private_api_works() -> bool:
         return True
     logger.warning(
         "grpcio %s is not fully compatible with this version of Trilith (%s), so servers fall back to "
-        "its public API. Calls cost up to a third more, and under overload a quarter fewer finish in "
+        "its public API. Under overload, far fewer calls then finish in "
         "time. Install grpcio 1.76 to 1.86, or a newer Trilith",
         grpc.__version__,
         why,
@@ -194,7 +142,7 @@ def _run_self_test() -> str | None:
         handlers = {"Echo": _ECHO, "Refuse": _REJECT}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, handlers),))
         port = server.add_insecure_port("127.0.0.1:0")
-        start_with_idle_work(server, pool)
+        server.start()
         try:
             pool.make_test_calls(f"127.0.0.1:{port}")
         except Exception:
@@ -228,13 +176,6 @@ class _SelfTest:
     def __init__(self, threads: CallThreadPool) -> None:
         self._threads = threads
         self._results = SimpleQueue[object]()
-        self._arrived: list[ScheduledCall] = []
-
-    def __len__(self) -> int:
-        return len(self._arrived)
-
-    def process_one(self) -> None:
-        self._threads.schedule(self._arrived.pop())
 
     def submit(self, run: Callable[..., Any], /, *args: Any) -> object:
         """Schedule a test call to run once its request has arrived, as a real server does."""
@@ -242,7 +183,7 @@ class _SelfTest:
 
         def on_request_received(body: bytes, *, is_cancelled: bool) -> None:
             job.work = None if is_cancelled else call.with_request(body)
-            self._arrived.append(job)
+            self._threads.schedule(job)
 
         try:
             call = NewCall(run, args)

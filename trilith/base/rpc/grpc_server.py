@@ -58,7 +58,7 @@ class GrpcSettings:
 
     port: 0 picks a free port. tls: None means unencrypted. tokens: The accepted tokens, if any are required.
     threads: Concurrent calls. max_calls: Running plus queued calls, excluding streams and stalled requests.
-    bounds_wait: Whether to reject calls immediately that would queue for too long (see Backlog).
+    bounds_wait: Whether to reject calls immediately that would queue for too long (see BacklogEstimator).
     shares_port: Whether other processes with this setting may accept connections on the same port.
     """
 
@@ -86,11 +86,10 @@ class GrpcServer:
         register: Callable[[grpc.Server], object],
         *,
         rejected: Rejected | None = None,
-        never_waits: Callable[[str, bytes], bool] = lambda _method, _body: False,
     ) -> None:
         """Create a gRPC server for the fully qualified `service`. Raises SpecError for bad token files.
 
-        register: Adds the servicer to the server. See Intake for `rejected` and `never_waits`.
+        register: Adds the servicer to the server. See AdmissionInterceptor for `rejected`.
         """
         self._settings = settings
         clock = SystemClock()
@@ -110,7 +109,6 @@ class GrpcServer:
             bounds_wait=settings.bounds_wait,
             tokens=self.tokens,
             rejected=rejected,
-            never_waits=never_waits,
         )
         self._stopping = threading.Event()
         self._server = grpc.server(
@@ -167,7 +165,7 @@ class GrpcServer:
             otherwise = error if settings.tls is None else BAD_CERTIFICATE
             why = explain_bind_failure(settings.host, settings.port, otherwise)
             raise PortUnavailableError(why) from error
-        self._intake.start(self._server)
+        self._server.start()
         threading.Thread(target=self._monitor_clients, name="unfinished", daemon=True).start()
 
     def stop(self, grace_s: float) -> bool:

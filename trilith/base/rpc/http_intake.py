@@ -3,7 +3,7 @@
 1. The token and the origin are checked before any of the body is read.
 2. The body is received, within the message size limit and the memory budget for all in-flight bodies.
 3. The request waits for a thread, or is rejected if the queue is too long or too slow. Brief requests run in
-   the event loop instead while few others wait and no long one runs, as in base.rpc.brief_calls.
+   the event loop instead while few others wait and no long one runs (base.rpc.brief_calls).
 """
 
 from __future__ import annotations

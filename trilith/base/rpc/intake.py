@@ -8,8 +8,7 @@ rejects further calls on its connection (base.rpc.stream_window).
 2. The body must arrive within a timeout, which is short if many bodies are outstanding. A slow call is
 detached, so that it does not count toward the call limit (base.rpc.arrivals).
 3. The body must fit into the memory budget for all in-flight bodies.
-4. The call waits for a thread and for one of `turns` permits. Slow handlers need no permit, and brief calls
-need no thread (base.rpc.brief_calls).
+4. The call waits for a thread and for one of `turns` permits. Slow handlers need no permit.
 5. The body is decoded.
 6. The client must read the response within 30 seconds.
 
@@ -35,9 +34,8 @@ from trilith.base.rpc.arrivals import (
     overload_rejection_handler,
 )
 from trilith.base.rpc.backlog import BacklogEstimator
-from trilith.base.rpc.brief_calls import FastCallDispatcher
 from trilith.base.rpc.call_threads import ASIDE, ExecutorAdapter
-from trilith.base.rpc.grpc_private import private_api_works, start_with_idle_work
+from trilith.base.rpc.grpc_private import private_api_works
 from trilith.base.rpc.metadata import bearer_token, retry_after_trailer
 from trilith.base.rpc.slow_clients import UnfinishedCalls, UnreadResponses
 from trilith.base.rpc.stream_window import NetworkThreads, StreamLimits
@@ -80,27 +78,26 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         bounds_wait: bool = False,
         tokens: TokenChecker | None = None,
         rejected: Rejected | None = None,
-        never_waits: Callable[[str, bytes], bool] = lambda _method, _body: False,
     ) -> None:
         """Apply authentication and limits to the calls of `service`, except health checks and reflection.
 
         max_streams: The maximum number of concurrent calls per connection.
         bounds_wait: Whether to reject calls that would wait too long in the queue.
         rejected: Called with the method and status of each rejected call.
-        never_waits: Returns whether a call, given its method and request, never blocks and so needs no thread.
         """
         self._prefix = f"/{service}/"
         self._tokens = tokens
         self._threads = threads
-        brief = self._brief_calls = FastCallDispatcher(threads, clock, never_waits)
-        self._backlog = BacklogEstimator(clock, lambda: threads.waiting_count + len(brief))
+        self._backlog = BacklogEstimator(clock, lambda: threads.waiting_count)
         self._bounds_wait = bounds_wait
         self._stream_limits = StreamLimits(max_streams, clock)
         self._network = NetworkThreads()
-        # A semaphore in C: threading's take as long as a tenth of a small call.
+
+        # This queue serves as a semaphore, because threading.Semaphore takes as long as a tenth of a small call.
         self._permits = SimpleQueue[None]()
         for _ in range(turns):
             self._permits.put(None)
+
         self._on_rejected = rejected or (lambda _method, _code: None)
         self._undecodable = _DecodeErrorLog(clock)
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
@@ -113,19 +110,12 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             self._on_rejected,
             self._backlog,
             self._stream_limits,
-            brief,
             bounds_wait=bounds_wait,
         )
-        is_known = private_api_works()
-        self.pool: Any = self.arrivals if is_known else ExecutorAdapter(threads)
-        self._rejection = REJECTION if is_known else overload_rejection_handler()
 
-    def start(self, server: grpc.Server) -> None:
-        """Start the server that was created with `pool`."""
-        if self.pool is self.arrivals:
-            start_with_idle_work(server, self._brief_calls)
-        else:
-            server.start()
+        has_private_api = private_api_works()
+        self.pool: Any = self.arrivals if has_private_api else ExecutorAdapter(threads)
+        self._rejection = REJECTION if has_private_api else overload_rejection_handler()
 
     def intercept_service(
         self,
@@ -136,15 +126,17 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         method = handler_call_details.method
         handler = self._handlers.get(method)
         if handler is None:
-            found: Any = continuation(handler_call_details)
-            if found is None:
+            unwrapped: Any = continuation(handler_call_details)
+            if unwrapped is None:
                 return None
-            handler = self._handlers[method] = self._wrap_handler(method, found)
+            handler = self._handlers[method] = self._wrap_handler(method, unwrapped)
+
         if not method.startswith(self._prefix):
             return handler
         if self._bounds_wait and self._backlog.exceeds_deadlines:  # 0
             self._on_rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
             return self._rejection
+
         if self._tokens is None:
             return handler
         rejection = self._tokens.rejection_reason(  # 1
@@ -174,9 +166,9 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             return self._decode_request(method, decode, body, context)
 
         def respond(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
-            found = handler.unary_unary(receive_request(requests, context), context)
+            response = handler.unary_unary(receive_request(requests, context), context)
             self._unread_responses.add(context)  # 6
-            return found
+            return response
 
         def respond_with_limit(
             requests: ReceivedRequest | Iterator[bytes], context: grpc.ServicerContext
@@ -184,11 +176,11 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             if not isinstance(requests, ReceivedRequest):
                 requests = self.arrivals.admit(self.arrivals.wait(method, requests, context))
             try:
-                found = self._respond_with_limit(method, handler, requests, context)
+                response = self._respond_with_limit(method, handler, requests, context)
             finally:
                 self.arrivals.release(requests)
             self._unread_responses.add(context)  # 6
-            return found
+            return response
 
         def respond_streaming(
             requests: Iterator[bytes], context: grpc.ServicerContext
@@ -251,16 +243,19 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
                 context,
                 "this server has reached its memory limit for in-flight requests; try again in a moment",
             )
+
         decode = handler.request_deserializer
         work = handler.unary_unary
         if hasattr(work, ASIDE):
             self._threads.detach(self._threads.current_call)
             return work(self._decode_request(method, decode, request.body, context), context)
+
         self._acquire_permit(method, context)  # 4
         try:
             response = work(self._decode_request(method, decode, request.body, context), context)
         finally:
             self._permits.put(None)
+
         self._backlog.record_response()
         if self._stream_limits.is_any_reduced:
             self._stream_limits.record_response(
