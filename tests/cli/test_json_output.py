@@ -68,3 +68,12 @@ def test_tune_does_not_write_json_over_the_job_file(job: str) -> None:
     options = ["--search", "train.batch_size=8..64", "--processes", "1"]
     assert CliRunner().invoke(app, ["tune", job, *options, "--json", job]).exit_code == 2
     assert Path(job).read_text() == before
+
+
+def test_a_job_file_after_the_option_is_not_overwritten(job: str) -> None:
+    text = "# A job\n" + Path(job).read_text()
+    Path(job).write_text(text)
+
+    result = CliRunner().invoke(app, ["train", "--json", job])
+    assert json.loads(result.stdout)["examples"] == 1_000
+    assert Path(job).read_text() == text

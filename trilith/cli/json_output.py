@@ -25,7 +25,7 @@ class JsonResultsCommand(ConsoleCommand):
         completed = []
         for word, next_word in zip_longest(args, args[1:]):
             completed.append(word)
-            if word == "--json" and (next_word is None or _is_option(next_word)):
+            if word == "--json" and not _is_output_file(next_word):
                 completed.append(_STDOUT_PLACEHOLDER)
         return super().parse_args(ctx, completed)
 
@@ -46,6 +46,21 @@ def write_json_results(json_file: Path, text: str) -> None:
         print(text, file=_json_stream.get(), flush=True)
     else:
         write_output(json_file, text + "\n")
+
+
+def _is_output_file(word: str | None) -> bool:
+    """Return whether the word after --json is its value."""
+    return word is not None and not _is_option(word) and not _is_job_file(Path(word))
+
+
+def _is_job_file(path: Path) -> bool:
+    """Return whether a path holds a job, which the results must not overwrite. Earlier results start with a bracket."""
+    if path.suffix not in (".yaml", ".yml"):
+        return False
+    try:
+        return path.read_bytes()[:1] not in (b"", b"{", b"[")
+    except OSError:
+        return False
 
 
 def _is_option(word: str) -> bool:
