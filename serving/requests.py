@@ -324,6 +324,7 @@ def _as_list(value: Any) -> list[Any]:
 
 
 def _contains_dict(value: object) -> bool:
+    value = _to_python(value)
     if isinstance(value, list | tuple):
         return any(map(_contains_dict, value))
     return isinstance(value, dict)

@@ -224,9 +224,9 @@ class Table:
             if missing.size:
                 _push_missing(*arguments, rows.epoch, missing, missing.size, *capacity)
 
-        return counters.item(index.ADMITTED) - admitted_before, counters.item(
-            index.REJECTED
-        ) - rejected_before
+        admitted = counters.item(index.ADMITTED) - admitted_before
+        rejected = counters.item(index.REJECTED) - rejected_before
+        return admitted, rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply one optimizer step to each feature ID that has a row, and skip the others.

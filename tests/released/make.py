@@ -282,7 +282,11 @@ def write_pickle(folder: Path, name: str, value: object) -> None:
 def anonymize_definition(folder: Path, store: Path) -> None:
     """Have the release write a store's definition again, with the placeholder in place of the folder."""
     from trilith.ps.store.opening import open_location
-    from trilith.ps.store.records.definition import read_definition, write_definition
+
+    try:
+        from trilith.ps.store.records.definition import read_definition, write_definition
+    except ImportError:  # releases up to 2d85291
+        from trilith.ps.store.definition import read_definition, write_definition
 
     location = open_location(str(store))
     found = read_definition(location)

@@ -209,9 +209,8 @@ class Fitted:
             shows_encoding = self._shows_label_encoding(record)
             if shows_encoding or (records and (contradicted or is_last)):
                 guesses.revisions += 1
-                with suppress(
-                    TrilithError
-                ):  # the features then stay, and warn_contradicted() warns
+                # The features then stay, and warn_contradicted() warns.
+                with suppress(TrilithError):
                     fitted = self._revise_features(records, record, is_new=shows_encoding)
                     fitted.guesses.ids -= contradicted & guesses.ids
                     contradicted = set()

@@ -93,9 +93,8 @@ class Frame:
                 wanted.add(name)
 
         present = self._columns.keys() & wanted
-        ordered = (
-            self._columns if len(present) > 1 else present
-        )  # looking up one column needs no scan
+        # Looking up one column needs no scan.
+        ordered = self._columns if len(present) > 1 else present
         columns = {name: self._arrow_column(name) for name in ordered if name in present}
         return pa.table(columns or {"nothing": pa.nulls(self.rows)})
 

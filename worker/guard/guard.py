@@ -301,9 +301,8 @@ class Guard:
             & metrics.metrics_to_check_mask(usual[0])
         )
         if not settled:
-            is_anomalous &= (
-                metrics.shows_damage
-            )  # a history may differ from live traffic in every other way
+            # A history may differ from live traffic in every other way.
+            is_anomalous &= metrics.shows_damage
         # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
         # small windows have not been added to their age yet.
         warm_up_s = self.settings.warm_up_s - self.settings.window_s

@@ -288,9 +288,8 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
     usual = references[0]
     weight = usual.sum(axis=2)
     overall_rate = usual[..., 1].sum(axis=1, keepdims=True)
-    effect = (
-        usual[..., 1] - weight * overall_rate
-    )  # fraction × (the bucket's rate - the overall rate)
+    # Fraction × (the bucket's rate - the overall rate).
+    effect = usual[..., 1] - weight * overall_rate
     with np.errstate(invalid="ignore", divide="ignore"):
         effect = np.where(weight > 0, effect / weight, 0.0)
 

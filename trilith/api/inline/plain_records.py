@@ -174,9 +174,9 @@ class PlainRecords:
             prediction = self._pairs.train_one(
                 steps.train_one(event_ts_us, updates), label, event_ts_us
             )
-        return prediction, self._apply_floor(
-            prediction, label, 1.0
-        ) if self._model.floors else prediction
+
+        floored = self._apply_floor(prediction, label, 1.0) if self._model.floors else prediction
+        return prediction, floored
 
     def _limit_label(self) -> dict[str, F32] | None:
         """Clip the example's numeric label if it is an outlier, and return the updates of the label statistics.

@@ -69,7 +69,10 @@ class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
 
     def define_pipelines(self) -> Any:
         pipelines = super().define_pipelines()
-        for pipeline in () if needs_fallback(_SLOW_COMPILING) else pipelines:
+        if needs_fallback(_SLOW_COMPILING):
+            return pipelines
+
+        for pipeline in pipelines:
             pipeline.passes = [
                 entry for entry in pipeline.passes if entry[0].name() not in _UNUSED_PASSES
             ]
@@ -92,8 +95,12 @@ class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
 
 @cache
 def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
-    """Return faster equivalents of numba's functions, as (class or module, name, replacement)."""
-    undefined, base = _core.ir.UNDEFINED, _core.base.BaseContext
+    """Return faster equivalents of numba's functions, as (class or module, name, replacement).
+
+    Together, they save about 30% of a first `trilith train` (docs/reference/benchmarks.md#private-apis).
+    """
+    undefined = _core.ir.UNDEFINED
+    base = _core.base.BaseContext
     omitted = _core.types.Omitted(undefined)
     attributes: dict[tuple[Any, str], Any] = {}
     sizes: dict[str, int] = {}
@@ -197,7 +204,9 @@ class KernelHelper:
 
     def __init__(self, fn: Callable[..., Any], options: dict[str, Any], digest: str | None) -> None:
         update_wrapper(self, fn)
-        self.py_func, self._options, self._digest = fn, options, digest
+        self.py_func = fn
+        self._options = options
+        self._digest = digest
         self._signatures: dict[tuple[Any, ...], Any] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -238,9 +247,12 @@ class KernelHelper:
 
     def _load_or_compile(self, types: tuple[Any, ...]) -> Any:
         """Make the IR for these types available to kernels, and return its signature."""
-        target, files = _core.registry.cpu_target.target_context, self._cache_files
-        key, parts = (types, target.codegen().magic_tuple()), None
+        target = _core.registry.cpu_target.target_context
+        files = self._cache_files
+        key = (types, target.codegen().magic_tuple())
         library = _linked_library_class()(target.codegen(), self.py_func.__qualname__)
+
+        parts = None
         with nullcontext() if files is None else compile_lock(files.path):
             with tolerate_cache_errors():
                 parts = None if files is None else files.load(key)
@@ -262,7 +274,8 @@ class KernelHelper:
 
     def _compile(self, types: tuple[Any, ...], library: Any) -> Any:
         """Compile the function into `library`, and return numba's description of it."""
-        cpu, flags = _core.registry.cpu_target, _core.compiler.Flags()
+        cpu = _core.registry.cpu_target
+        flags = _core.compiler.Flags()
         cpu.options.parse_as_flags(flags, {**self._options, "nopython": True})
         flags.no_compile = flags.no_cpython_wrapper = flags.no_cfunc_wrapper = True
         contexts = cpu.typing_context, cpu.target_context

@@ -32,7 +32,7 @@ def run_operation(job: AdminClient, name: str, progress_text: str, operation: Ca
     """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
-    is the operation's name in the job's status, and `progress_text` is the progress text.
+    is the operation's name in the job's status.
     """
     # The call runs in a thread, so that this one can receive Ctrl-C, even while that thread starts.
     call = Future[T]()

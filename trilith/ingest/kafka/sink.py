@@ -391,7 +391,7 @@ class KafkaSink:
     def _scan_headers(
         self, reader: TopicConsumer, partition: int, offset: int, end: int
     ) -> Iterator[Mapping[str, bytes]]:
-        """Yield the headers of the messages that sinks wrote to a partition, from offset `at` to `end`."""
+        """Yield the headers of the messages that sinks wrote to a partition, from `offset` to `end`."""
         reader.open(partition, offset)
         clock = SystemClock()
         last_message_s = clock.monotonic_s()

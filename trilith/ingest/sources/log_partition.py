@@ -96,9 +96,8 @@ class LogPartition:
                     held.append(columns)
                     rows += columns.num_rows
                     n_bytes += records.get_total_buffer_size()
-                    if (
-                        rows > self._view.chunk_rows
-                    ):  # only this append is held, and it must be split
+                    # Only this append is held, and it must be split.
+                    if rows > self._view.chunk_rows:
                         for begin in range(0, rows, self._view.chunk_rows):
                             yield self._build_chunk(columns.slice(begin, self._view.chunk_rows))
                         held = []

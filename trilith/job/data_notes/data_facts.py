@@ -276,7 +276,7 @@ class _SampleTotals:
         )
 
     def to_notes(self, *, advises_drop: bool) -> list[Note]:
-        """Return the notes that training would print, followed by those that only this larger sample reveals."""
+        """Return the notes about the first records, followed by those that only this larger sample reveals."""
         plan = self._plan
         first_notes = collect_notes(
             plan.task.job,

@@ -87,7 +87,7 @@ def describe_followed_model(
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
     spec = build_spec(job, base)
-    _check_modules_are_loaded(job)
+    _check_no_module_conflicts(job)
 
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
@@ -141,7 +141,7 @@ def _warn_of_other_availability(job: LoadedJob, host: LoadedJob) -> None:
         )
 
 
-def _check_modules_are_loaded(job: LoadedJob) -> None:
+def _check_no_module_conflicts(job: LoadedJob) -> None:
     """Raise SpecError if the servers have loaded other code under the name of one of the job's modules."""
     for name in job.settings.model.dependencies:
         if other := conflicting_source_path(name, job.document.folder):

@@ -28,9 +28,8 @@ def require_compatible(
         return
 
     path, text = violation
-    if (
-        "; " not in text
-    ):  # the table writes a rule as "reason; remedy", and may omit the usual remedy
+    # The table writes a rule as "reason; remedy", and may omit the usual remedy.
+    if "; " not in text:
         text = f"{text}; leave {path[-1]} out"
 
     value = job.redact(job.value_at(at or path))

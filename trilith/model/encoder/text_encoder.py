@@ -47,9 +47,8 @@ class TextEncoder:
         tokenizer = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(
             json.dumps(config)
         )
-        self._tokenizer = (
-            tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
-        )  # from version 1 on
+        # From version 1 on.
+        self._tokenizer = tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
 
         # The token that ends every text, if there is one.
         end = self._tokenize("")[-1:]

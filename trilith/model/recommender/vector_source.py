@@ -51,9 +51,8 @@ _BUCKETS = 2 * _DIRECTIONS * _HASHES
 class _HistoryVectors(NamedTuple):
     """The result of NearVectors.propose()."""
 
-    vectors: list[
-        F32
-    ]  # for each attribute, the unit vectors of the distinct items in the histories
+    # For each attribute, the unit vectors of the distinct items in the histories.
+    vectors: list[F32]
     places: I64  # [r, h]: indices of those items
     pull: Pull
 

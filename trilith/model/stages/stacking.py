@@ -321,8 +321,8 @@ class NumericStackingStage(StackingStage):
 
     def _logit_limits(self, dense: Mapping[str, F32]) -> list[float] | None:
         """Return the smallest and the largest logit, if any. A model never predicts an outlier of its labels."""
-        is_from_earlier_release = not dense[self.variable].item(INFLUENCE)
-        if is_from_earlier_release:  # its store must predict as before
+        # A regression has no influence before its first fit, or if an earlier release stored it.
+        if not dense[self.variable].item(INFLUENCE):
             return None
         limits = prediction_range(dense[extremes_variable_name()], self._loss)
         return [self._loss.base_logit(limit) for limit in limits] if limits else None

@@ -274,9 +274,8 @@ class CatalogDrafter(RecommenderDrafter):
             self._columns = {name: ColumnProfile(name, cells) for name, cells in columns.items()}
 
         links = [export.parent, export.parent_key, export.children[0]]
-        return {key: value for key, value in keys.items() if value}, links if len(
-            variant_rows
-        ) else []
+        used_links = links if len(variant_rows) else []
+        return {key: value for key, value in keys.items() if value}, used_links
 
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
         if self._options.available is not None:
