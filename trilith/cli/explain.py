@@ -325,9 +325,8 @@ def _contributions_table(
     values = _display_values(plan, example)
     table = Table("feature", "value", show_footer=True)
     table.columns[0].footer = "logit"
-    table.columns[
-        1
-    ].footer = f"{label or plan.examples.output_names[0]} {prediction.probability:.4f}"
+    label_name = label or plan.examples.output_names[0]
+    table.columns[1].footer = f"{label_name} {prediction.probability:.4f}"
     table.add_column("contribution", justify="right", footer=f"{explanation.logit:+.4f}")
     table.add_column("alone", justify="right")
     table.add_column("together", justify="right")

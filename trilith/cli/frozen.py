@@ -1,4 +1,9 @@
-"""`trilith serve --frozen`: serve predictions from one checkpoint, without training."""
+"""`trilith serve --frozen`: serve predictions from one checkpoint, without training.
+
+A server has one of three roles. By default, it holds the whole model and serves clients. With --part, it holds the
+embeddings of some buckets, and serves only those rows to other servers. With --parts, it holds no embeddings, and
+serves clients with the rows that it fetches from such servers.
+"""
 
 from __future__ import annotations
 

@@ -102,6 +102,7 @@ def validate(
 
     if as_json:
         typer.echo(json.dumps(validation_to_json(fitted, profile), indent=2))
+    # The JSON above already reports the rejection, so this block must not print a second JSON object.
     with exit_on_error(str(job_file)):
         if profile is not None and profile.rejection is not None:
             raise profile.rejection

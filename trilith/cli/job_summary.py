@@ -236,7 +236,6 @@ def _print_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
 
 
 def validation_to_json(fitted: FittedPlan[JobConfig], profile: DataFacts | None) -> dict[str, Any]:
-
     plan = fitted.plan
     rejection = None if profile is None else profile.rejection
     return {

@@ -70,6 +70,7 @@ def join(
         kafka = None if job.settings.join is None else job.settings.join.kafka
         reported_s = clock.monotonic_s()
         # A failure at the first start is not retried, because its usual cause is a wrong setting.
+        # This deadline for retries therefore starts in the past. It is None while the joiner runs.
         give_up_s: float | None = reported_s
 
         def report_progress() -> None:

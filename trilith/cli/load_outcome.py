@@ -1,4 +1,8 @@
-"""The output of `trilith load`: progress, results and the HTML report."""
+"""The output of `trilith load`: progress, results and the HTML report.
+
+A ramp tests several request rates, one per step, and a plain test has a single step. A step `holds` if enough of its
+requests met the deadline. `ramp` is that percentage, or None for a plain test.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The final metrics of a run, as terminal tables and as JSON."""
+"""The final metrics of a run, as terminal tables and as JSON.
+
+`results` is the JSON object that tools.report.outcome.run_results() builds. Its keys depend on the job: for example,
+"rmse" marks a regression, "impressions" marks metrics of slates, and "top_k" marks metrics of retrieval.
+"""
 
 from __future__ import annotations
 

@@ -119,12 +119,14 @@ def _parse_json_objects(data: bytes, source: str) -> list[dict[str, FeatureValue
     candidates: list[dict[str, FeatureValue]] = []
     data = data.removeprefix(codecs.BOM_UTF8)
     text = b"".join(ObjectLines(len(data)).to_json_lines(iter([data])))
+    # If the conversion changed the text, its line numbers no longer match the file's.
     unit = "line" if text == data else "object"
 
     for number, line in enumerate(text.split(b"\n"), start=1):
         if not line.strip():
             continue
         value = parse_object_leniently(line)
+        # The parser returns a string to explain why a line is invalid.
         if isinstance(value, str):
             raise typer.BadParameter(f"{source}, {unit} {number}: {value}")
         candidates.append(value)

@@ -179,6 +179,7 @@ class LineReporter:
             self.notify(event)
 
         previous_state = self._state
+        # While the job catches up on its history, changes in the text of that progress do not count as new states.
         self._state = TRAINING if progress.history is not None else format_run_state(progress)
         has_timer_restarted = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
         is_due = has_timer_restarted or progress.elapsed_s >= self._next_report_s

@@ -81,7 +81,14 @@ def _warm_up_fork_server(plan: Plan) -> None:
     tables = make_store_factories(plan.shards)
     warm_up_fork_servers(
         ServingProcessSpec(
-            features, plan.make_model, plan.name, plan.name, tables, plan.serve, None, None
+            features,
+            plan.make_model,
+            name=plan.name,
+            model=plan.name,
+            tables=tables,
+            config=plan.serve,
+            impressions=None,
+            orphaned_s=None,
         )
     )
 

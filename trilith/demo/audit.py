@@ -70,6 +70,8 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
     named = {feature.name: feature for feature in features.fid_features}
     past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
     live = _read_live(folder, stage_offsets(manifest.positions, "live"))
+    # The joiner logs an impression twice: as a VIEW at once, and as a JOINED example when its label is known. The
+    # counters count the views, and each event of the history.
     live_users, shown, clicks = live[Kind.JOINED].T
     _, viewed, _ = live[Kind.VIEW].T
     users = np.concatenate([past_users, live_users])

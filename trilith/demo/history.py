@@ -49,6 +49,8 @@ class History:
     def draw_live_users(self, rng: np.random.Generator, at_us: I64) -> I64:
         """Draw a user for each live visit. Half are regulars, and the others are from the last day or new."""
         visitors = self.events // _GROUP * _NEW
+        # The history numbered its visitors in order, up to USERS + visitors. Draw within one day's worth of IDs on
+        # either side of that end: the lower ones are from the last day, and the higher ones are new.
         others = USERS + visitors * (1 + rng.uniform(-1, 1, len(at_us)) / _DAYS)
         is_regular = rng.uniform(size=len(at_us)) < 0.5
         return np.where(is_regular, regular_users(rng, at_us), others.astype(np.int64))

@@ -106,6 +106,7 @@ class ClickModel:
     def _hash_normal(self, ids: I64, salt: int) -> F64:
         """Hash IDs to approximately standard normal values."""
         drawn: F64 = np.sum([self._hash_uniform(ids, 100 * salt + i) for i in range(3)], axis=0)
+        # The sum of three uniform values has the mean 1.5 and the standard deviation 0.5.
         return (drawn - 1.5) * 2.0
 
 

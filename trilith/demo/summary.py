@@ -99,6 +99,7 @@ def _sync_metrics(result: DemoResult) -> dict[str, Number]:
     totals = [SyncTotals(), *(sync.totals for sync in result.syncs)]
     last = totals[-1]
     metrics = dict[str, Number]()
+    # The totals are cumulative, and the live syncs come last. Their baseline is the entry just before them.
     for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(result.live_syncs())])):
         count = metrics[f"{prefix}syncs"] = last.updates - first.updates
         rows = last.rows - first.rows

@@ -85,8 +85,8 @@ class CheckpointStore:
     ) -> None:
         """Lock the checkpoint store for writing. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
-        See ps.store.records.lease_record for `is_replaced` and ps.store.lifecycle.maintenance for `on_kept`. `run_tasks` runs
-        compaction and resharding.
+        See StoreLease for `successor` and `is_current`, LeaseHolder for `is_replaced`, and Maintenance for `on_kept`.
+        `run_tasks` runs compaction and resharding.
         """
         self._plan = plan
         self._on_kept = on_kept
@@ -106,6 +106,7 @@ class CheckpointStore:
         self.is_in_doubt = False
         # The start time of each store call in flight.
         self._call_starts_s: list[float] = []
+        # When the lease was last renewed, and when a shard last wrote part of a checkpoint.
         self._renewed_s = self._written_s = float("-inf")
         self._lease = StoreLease(
             self.location,
@@ -253,6 +254,7 @@ class CheckpointStore:
         if newest is None:
             return None
         chains = self._writer.chains
+        # The writer's chains can replace the manifest's only if each ends at the same block.
         fits = [chain.cursor for chain in chains] == [chain.cursor for chain in newest.shards]
         return replace(newest, shards=chains) if fits else newest
 
@@ -327,6 +329,7 @@ class CheckpointStore:
         silent_s = now_s - min([now_s, *self._call_starts_s])
         if silent_s <= _TIMEOUT_S:
             return None
+        # A recent renewal shows that the store responds, and a recent write that the checkpoint is progressing.
         if now_s - self._renewed_s <= _TIMEOUT_S:
             if now_s - self._written_s <= _TIMEOUT_S:
                 return None

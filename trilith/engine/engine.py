@@ -292,12 +292,14 @@ class Engine:
         )
 
     def _open(self, *arguments: Any) -> Passes:
+        """Yield each pass's number and batches to the batch loop, after validating pass 0 if requested."""
         reading = self._reading
         assert reading is not None  # noqa: S101  # only train() runs the loop
         for number, batches in open_stream(reading.plan, self.clock, *arguments):
             if reading.checks_first and not number:
                 reading.checks_first = False  # check only once: early stopping calls _open() again
                 kept = self._validate_batches(batches, reading.between_batches)
+                # Validation has consumed the batches. If they were too many to keep, read pass 0 again.
                 again = open_stream(reading.plan, self.clock, *arguments)
                 batches = next(again)[1] if kept is None else iter(kept)
             yield number, batches

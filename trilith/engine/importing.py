@@ -1,4 +1,14 @@
-"""Write a new model's first checkpoint from the files of `init_from` (docs/design/checkpoints.md#import)."""
+"""Write a new model's first checkpoint from the files of `init_from` (docs/design/checkpoints.md#import).
+
+A feature's embeddings come from Parquet files of one of two layouts:
+
+- A Trilith export has whole table rows in `weights`, and the original IDs in `name`. It may hold several features.
+- Any other file has the original IDs in `id`, vectors in `embedding`, and optionally linear weights in `weight`.
+
+A table row has its linear weights first and its embedding last. A feature ID (fid) has its feature's slot, which is a
+namespace that features can share, above IDENTITY_BITS bits that identify the value. A base snapshot is written in
+sections of consecutive hash buckets, so the rows are first grouped by bucket in a temporary file.
+"""
 
 import re
 from collections.abc import Callable, Iterator
@@ -119,6 +129,7 @@ class FileImport:
         distinct = {(self._features[name].slot, url): name for name, url in self._urls.items()}
         self._imported = list(distinct.values())
         features = map(self._features.get, self._urls)
+        # The features whose imported IDs report_matches() has not compared with the records yet.
         self.uncompared = {
             feature.name: feature for feature in features if isinstance(feature, ValueFeature)
         }
@@ -148,6 +159,7 @@ class FileImport:
                     present = set(reader.schema_arrow.names)
                     files_read = float(number)
                     is_export = {"fid", "name"} <= present or not isinstance(feature, ValueFeature)
+                    # The value columns to read, each with its number of floats per ID.
                     sizes = {"weights": width} if is_export else self._value_sizes(present, width)
                     self._is_export[name] = is_export
                     sizes = {} if only_ids else sizes
@@ -250,6 +262,7 @@ class FileImport:
             squares += np.square(vectors, dtype=np.float64).sum()
             size += vectors.size
             into[feature.table].add(fids, weights)
+            # If the job keeps the original strings of this slot, import them into the tables of names too.
             if any(named.slot == feature.slot for named in examples.named):
                 column = Categorical(name, "id", feature.slot)
                 batch = pa.record_batch({"id": ids})
@@ -261,6 +274,7 @@ class FileImport:
 
         if not count:
             raise SpecError(f"the files of init_from have no rows for {name}; check the path")
+        # The scale matters only for vectors that come without the model that was trained with them.
         is_foreign = size and not (self._state_dict or self._is_export[name])
         if not is_foreign:
             return
@@ -285,6 +299,7 @@ class FileImport:
                         raise SpecError(f"ID {text!r} of {name} is {places}; remove one row")
                     files[key] = file
 
+        # The missing value is no collision, because _spill_missing_values() may repeat it on purpose.
         ids = [text for fid, text in sorted(files) if fid % 2**IDENTITY_BITS != MISSING_IDENTITY]
         if ids:
             notify(f"{len(ids):,} imported IDs, such as {ids[:2]}, share a hash and so a vector")
@@ -361,6 +376,7 @@ def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
     rows = replace(empty_delta(0, table.state_width, len(fids)), fids=fids, weights=weights)
     for policy in table.slots:
         in_slot = np.flatnonzero(fids >> np.uint64(IDENTITY_BITS) == policy.slot)
+        # A row that can expire has the placeholder NOT_SEEN_S until the first batch provides an event time.
         rows.last_seen_s[in_slot] = NOT_SEEN_S if policy.ttl_s else 0
         if table.state_width:
             rate = policy.learning_rate

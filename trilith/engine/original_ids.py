@@ -1,6 +1,9 @@
 """Remember the original values of a model's IDs, and list a feature's embeddings under those values.
 
 The values are kept beside the shards, so that they change neither the digest nor the replicas (docs/design/library.md#model).
+
+A feature ID (fid) has its feature's slot, which is a namespace that features can share, above a 48-bit identity. The
+identity is the value itself for a small non-negative integer, and otherwise a hash, which cannot be reversed.
 """
 
 from __future__ import annotations
@@ -125,6 +128,8 @@ class OriginalIds:
             # The strings that a job stored with keep_names.
             names, _ = decode_names(fids, lambda table, of: self._client.pull({table: of})[table])
             texts = np.array(names, np.object_)
+            # A stored string replaces that guess: the ID is an integer if the string spells its identity. An empty
+            # string means that none is stored.
             is_integer = np.where(texts != "", texts == identities.astype(str), is_integer)
             is_named = is_unresolved & ~is_integer & (texts != "")
             if is_named.any():
@@ -132,6 +137,7 @@ class OriginalIds:
                 value_parts.append(pa.array(texts[is_named], pa.string()))
 
         is_unresolved &= is_integer
+        # Add this part even if it is empty when there is no other, because concatenation needs at least one.
         if is_unresolved.any() or not value_parts:
             fid_parts.append(fids[is_unresolved])
             value_parts.append(arrow_array(identities[is_unresolved]))

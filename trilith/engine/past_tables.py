@@ -2,6 +2,11 @@
 
 Each table is a partition, and a training call scans all partitions. So between calls, the shards hold only the
 sum of these offsets for each pass. Their digest and their random draws depend on nothing else.
+
+A table here is an in-memory table of records, not of embeddings. Each pass over it has its own partition name, and
+pass numbers continue from call to call. For example, after one pass over tables of 100 and 50 records, the shards
+hold the offset 150 for pass 0 of the partition SUM. To train on the first table again, its 100 move back to its own
+pass 0, and the call reads pass 1.
 """
 
 from __future__ import annotations
@@ -68,6 +73,7 @@ class PastTables:
         offsets = self._offsets.pop(table, {})
         per_shard = [_with_offsets(shard.positions(), {table: offsets}) for shard in self._shards]
 
+        # Count the passes that every shard has finished. A Counter gives 0 for a pass that has not begun.
         passes_done = 0
         while all(
             positions[partition_name_in_pass(table, passes_done)] >= length

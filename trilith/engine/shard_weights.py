@@ -25,6 +25,8 @@ class ShardWeightSource:
         self._first = shards[0]
         self._client = client
         self._shards = shards
+        # Maps the name of each evidence table to its table of weights. Evidence measures how much training data
+        # supports a weight. Replicas keep it in separate tables, but shards have it in their optimizer state.
         self._uncertain = {
             evidence_table_name(table.name): table.name for table in shards[0].spec.tables
         }
@@ -40,7 +42,10 @@ class ShardWeightSource:
                 shard.table(self._uncertain[name]).evidence(fids[name]) for shard in self._shards
             ]
             rows[name] = np.sum(per_shard, axis=0)[:, None]  # only one shard has each row
-        shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
+        # These weights come from no sealed block, so their version has only an event time.
+        shard = ShardVersion(
+            shard=0, generation=0, epoch=0, event_ts_us=self._first.trained.event_ts_us, sealed_us=0
+        )
         return ModelWeights(rows, pulled.dense, {}, ModelVersion("", (shard,)))
 
     def when_ready(self, callback: Callable[[], None]) -> None:

@@ -1,4 +1,9 @@
-"""Move an engine's model to and from a checkpoint store."""
+"""Move an engine's model to and from a checkpoint store.
+
+A save is a checkpoint that save_engine_to_store() wrote, as opposed to one of a running job. `engine.stored` has the
+record count of the checkpoint that the engine last loaded from each store or saved to it. Deletions.as_of(epoch)
+marks the deleted IDs whose rows that checkpoint may still hold as pending.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ def warm_start_engine(
 ) -> Engine:
     """Return an engine with a new model that starts from the compatible weights of another one."""
     spec, start = plan_warm_start(spec, init_from, ())
+    # Skip the first line, which only names the source.
     for line in start.reported[1:]:
         notify(line)
 
@@ -173,6 +179,9 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     is_changed = earlier_times_us != current.times_us
     is_gone = current_times_us < 0
 
+    # For each key, the change with the latest time wins. The first change ends the withdrawals that have left the
+    # engine's list, and the second merges that list by time. The third has no time, so it follows all others: the
+    # engine's changes since its last load or save win even against later times in the store.
     changes = [
         WithdrawalChange(earlier.keys[is_gone], False, earlier.times_us[is_gone]),
         WithdrawalChange(current.keys, current.is_withdrawn, current.times_us),
@@ -203,6 +212,7 @@ def _is_checkpoint_ahead(
     if last_seen_records is not None:
         return last_seen_records != _record_count(newest)
 
+    # The engine has never used this store, so compare offsets. Two models are related if they share a partition.
     trained = engine.tables.checkpoint_positions(engine.shards[0])
     stored = load_retired_offsets(open_location(url), newest.positions)
     has_more = any(offset > trained.get(name, 0) for name, offset in stored.items())

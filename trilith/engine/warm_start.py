@@ -73,6 +73,7 @@ def plan_warm_start(
     Also returns the spec with its features assigned to the other model's ID namespaces (slots).
     Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
+    # Without the URL of a store, init_from lists files to import.
     if wanted.url is None:
         from trilith.engine.importing import FileImport
 
@@ -144,6 +145,8 @@ def plan_warm_start(
 
 def _check_no_waiting_labels(manifest: Manifest, where: str) -> None:
     for name, offset in manifest.positions.items():
+        # With a label delay, the pass LABELS reads each record again when its label arrives. If that pass is behind
+        # the partition itself, some labels have not been trained on.
         if manifest.positions.get(partition_name_in_pass(name, LABELS), offset) < offset:
             advice = "finish that job's replay with its label delay, or remove init_from.resume"
             raise SpecError(f"labels are still waiting in store {where}; {advice}")
@@ -168,8 +171,9 @@ def write_warm_start(
     other = start.manifest
     specs = start.shards
     progress = ThrottledProgress("copying the source model", notify)
-    transfer = TransferFilter(other, specs, start.reset, resumes=bool(start.worker))
-    if start.worker:
+    resumes = bool(start.worker)
+    transfer = TransferFilter(other, specs, start.reset, resumes=resumes)
+    if resumes:
         write_withdrawals(location, replace(read_withdrawals(source), version=0), at.generation)
         with suppress(FileMissingError):  # only a job that reads Kafka has these names
             write_partition_names(location, read_partition_names(source))
@@ -177,7 +181,7 @@ def write_warm_start(
         other = replace(other, aligned=True, event_ts_us=0, skips={})
 
     def copied(positions: Positions) -> Positions:
-        return load_retired_offsets(source, positions) if start.worker else {}
+        return load_retired_offsets(source, positions) if resumes else {}
 
     chains = tuple(replace(chain, positions=copied(chain.positions)) for chain in other.shards)
     manifest = replace(other, shards=chains, positions=copied(other.positions))

@@ -4,6 +4,9 @@
 2. The body is received, within the message size limit and the memory budget for all in-flight bodies.
 3. The request waits for a thread, or is rejected if the queue is too long or too slow. Brief requests run in
    the event loop instead while few others wait and no long one runs (base.rpc.brief_calls).
+
+The step numbers appear as comments in the code. A request may be brief if its body is small and its endpoint never
+waits. All other requests count as long.
 """
 
 from __future__ import annotations
@@ -76,12 +79,14 @@ class HttpAdmissionControl:
     def __init__(self, service: HttpService, clock: Clock) -> None:
         self._service = service
         self._clock = clock
+        # Each entry is a call with the future for its response. None tells one thread to stop.
         self._queue: SimpleQueue[tuple[Endpoint, _Call, asyncio.Future[object]] | None] = (
             SimpleQueue()
         )
         self._backlog = BacklogEstimator(clock, self._queue.qsize)
         self._threads = 0
         # The admitted calls, those of them that may take long, and the bytes of all bodies in flight.
+        # Only the event loop changes these counts, so they need no lock.
         self._calls = 0
         self._long_calls = 0
         self._bytes = 0
@@ -156,6 +161,7 @@ class HttpAdmissionControl:
         tokens = self._service.tokens
         rejection = None if tokens is None else tokens.rejection_reason(token)
         if rejection is not None:
+            # Only a valid token that exceeds its rate limit gets a retry delay.
             code = "UNAUTHENTICATED" if rejection.retry_after_s is None else "RESOURCE_EXHAUSTED"
             self._reject(endpoint, HttpError(code, rejection.why, rejection.retry_after_s))
 
@@ -203,7 +209,7 @@ class HttpAdmissionControl:
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
 
         call.body = b"".join(parts)
-        # Parsing the header takes longer than this check.
+        # An ASCII body needs no charset, and isascii() is faster than parsing the Content-Type header.
         call.charset = None if call.body.isascii() else request.charset
 
     def _check_size(self, endpoint: Endpoint, size: int) -> None:

@@ -67,7 +67,7 @@ class HttpServer:
         self._tls = tls
 
         self._intakes = [HttpAdmissionControl(service, clock) for service in services]
-        # The key is the path up to its parameter, if it has one.
+        # The key is the path up to its parameter, if it has one: "/a/{name}" has the key "/a/".
         self._routes = {
             endpoint.path.partition("{")[0]: (endpoint, intake)
             for service, intake in zip(services, self._intakes, strict=True)
@@ -143,7 +143,8 @@ class HttpServer:
             )
 
         def build_protocol() -> asyncio.Protocol:
-            return build_server()()
+            server = build_server()
+            return server()  # an aiohttp server is a factory of protocols, one per connection
 
         self._connections = HttpConnections(
             sockets,
@@ -153,6 +154,7 @@ class HttpServer:
             self._idle_s,
             self._max_connections,
         )
+        # The connections are served while this task waits for begin_stop() to resolve `grace_s`.
         self._has_finished = await self._connections.close(await grace_s)
 
     async def _handle_request(self, request: web.BaseRequest) -> web.Response:

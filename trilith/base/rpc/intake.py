@@ -81,6 +81,8 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
     ) -> None:
         """Apply authentication and limits to the calls of `service`, except health checks and reflection.
 
+        turns: The number of permits, which limits how many handlers run at once.
+        max_bytes: The memory budget for all in-flight bodies.
         max_streams: The maximum number of concurrent calls per connection.
         bounds_wait: Whether to reject calls that would wait too long in the queue.
         rejected: Called with the method and status of each rejected call.
@@ -157,7 +159,12 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             self._network.use_default_scheduling()
 
     def _wrap_handler(self, path: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """Wrap a handler so that it receives its request lazily, as bytes, and decodes it itself."""
+        """Wrap a handler so that it receives its request lazily, as bytes, and decodes it itself.
+
+        Every wrapper is registered as taking a stream of requests without a deserializer. gRPC then passes it an
+        iterator of bytes, instead of waiting for the body and decoding it first. Only the unary methods of the
+        service itself go through steps 3 and 4.
+        """
         method = path.rpartition("/")[2]
         decode = handler.request_deserializer
 
@@ -173,6 +180,8 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         def respond_with_limit(
             requests: ReceivedRequest | Iterator[bytes], context: grpc.ServicerContext
         ) -> Any:
+            # The REQUEST_FIRST mark makes ReceiveFirstExecutor receive the body before it calls this function.
+            # Without gRPC's private API, that executor is not the pool, so this thread waits for the body.
             if not isinstance(requests, ReceivedRequest):
                 requests = self.arrivals.admit(self.arrivals.wait(method, requests, context))
             try:
@@ -246,7 +255,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
 
         decode = handler.request_deserializer
         work = handler.unary_unary
-        if hasattr(work, ASIDE):
+        if hasattr(work, ASIDE):  # the mark of a slow handler, which needs no permit
             self._threads.detach(self._threads.current_call)
             return work(self._decode_request(method, decode, request.body, context), context)
 
@@ -295,6 +304,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         try:
             return decode(body)
         except DecodeError as error:
+            # If `decode` is a message class's FromString, the class's descriptor helps to find the invalid field.
             kind = getattr(getattr(decode, "__self__", None), "DESCRIPTOR", None)
             where = None if kind is None else find_invalid_field(body, kind)
             why = f"the request cannot be decoded ({len(body)} bytes): {where or error}"

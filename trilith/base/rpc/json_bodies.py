@@ -46,7 +46,8 @@ def as_utf8(body: bytes, charset: str | None) -> bytes:
 def check_container_count(body: bytes) -> None:
     """Raise ValueError if JSON has too many objects or arrays, without decoding it."""
     for opening, name in ((b"{", "objects"), (b"[", "arrays")):
-        # One more is allowed for the container of all the others.
+        # One more is allowed for the container of all the others. The cheap checks come first: each container
+        # takes at least two bytes, and count() gives an upper bound, because it includes brackets in strings.
         if len(body) > 2 * MOST_CONTAINERS and body.count(opening) > MOST_CONTAINERS + 1:
             count = _count_outside_strings(body, opening)
             if count > MOST_CONTAINERS + 1:
@@ -63,6 +64,7 @@ def _count_outside_strings(body: bytes, character: bytes) -> int:
     in_string = False
     for start in range(0, len(characters), _COUNTED_AT_ONCE):
         part = characters[start : start + _COUNTED_AT_ONCE]
+        # A character is inside a string after an odd number of quotes. `in_string` carries that between parts.
         inside = np.logical_xor.accumulate(part == ord('"')) ^ in_string
         count += int(np.count_nonzero((part == ord(character)) & ~inside))
         in_string = bool(inside[-1])

@@ -1,4 +1,7 @@
-"""Time out gRPC calls whose clients are slow to send the request or to read the response."""
+"""Time out gRPC calls whose clients are slow to send the request or to read the response.
+
+A detached call keeps running, but no longer counts toward the server's limit on concurrent calls.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ class UnfinishedCalls:
         self._clock = clock
         self._threads = threads
         self._lock = threading.Lock()
+        # The start time and the thread pool's job of each call, oldest first.
         self._started_calls: dict[CancelableCall, tuple[float, ScheduledCall]] = {}
 
     def add(self, call: CancelableCall, job: ScheduledCall) -> None:

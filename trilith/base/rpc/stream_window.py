@@ -44,6 +44,8 @@ class StreamLimits:
         # The retained calls and the time of the last activity, by connection.
         self._retained_calls: dict[str, list[object]] = {}
         self._last_activity_s: dict[str, float] = {}
+        # The remaining calls of reduce_limit(). Each costs one, even if it retains nothing, until raise_limits()
+        # recomputes the budget from the calls that are actually retained.
         self._retain_budget = MOST_KEPT
 
     @property
@@ -61,6 +63,7 @@ class StreamLimits:
 
         peer: Empty if the call ended before it was accepted. Such a call is kept until no request is queued.
         """
+        # With an infinite time, restore_idle_limits() never considers the unknown peer idle.
         now_s = self._clock.monotonic_s() if peer else math.inf
         with self._lock:
             self._last_activity_s[peer] = now_s

@@ -155,6 +155,8 @@ class _ServerTracing(grpc.ServerInterceptor):
 
         handler: Any = continuation(handler_call_details)
         method = handler_call_details.method
+        # Admission control (intake.py) turns every unary handler into a stream_unary one. REJECTION must stay
+        # unwrapped, because the executor recognizes its function by identity.
         respond = None if handler is None else handler.stream_unary
         if respond is None or not method.startswith(_TRACED_PREFIX) or handler is REJECTION:
             return handler  # type: ignore[no-any-return]

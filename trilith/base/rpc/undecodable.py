@@ -125,6 +125,7 @@ class _WireWalker:
                 raise _BrokenError(f"invalid UTF-8: {error.reason}") from error
         elif field.type == FieldDescriptor.TYPE_BYTES or not is_repeated(field):
             return  # protobuf treats a length-delimited scalar as an unknown field
+        # The remaining fields are packed lists, of fixed-width numbers or else of varints.
         elif field.type in _WIDTHS:
             if (end - offset) % _WIDTHS[field.type]:
                 raise _BrokenError(f"{end - offset} bytes are not a multiple of the element size")

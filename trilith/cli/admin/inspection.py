@@ -1,4 +1,7 @@
-"""The `ps-admin inspect` and `ps-admin diff` commands."""
+"""The `ps-admin inspect` and `ps-admin diff` commands.
+
+A feature ID (fid) has 64 bits: a 16-bit slot, which is its feature's namespace, above a 48-bit identity of the value.
+"""
 
 from __future__ import annotations
 

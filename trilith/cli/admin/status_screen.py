@@ -302,6 +302,7 @@ def _listen_for_quit_key() -> Iterator[Callable[[float], bool | None]]:
         if not select.select([sys.stdin], [], [], timeout_s)[0]:
             return False
         keys = os.read(sys.stdin.fileno(), 64)
+        # An empty read means that the terminal was closed.
         return not keys or b"q" in keys.lower()
 
     original_mode = termios.tcgetattr(sys.stdin)

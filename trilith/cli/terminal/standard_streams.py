@@ -164,6 +164,7 @@ def _open_missing_descriptors() -> None:
         try:
             os.fstat(descriptor)
         except OSError:
+            # open() returns the lowest free descriptor, which is this one.
             os.open(os.devnull, os.O_RDWR)
     # Python creates no stream for a descriptor that was closed at startup.
     for name in ("stdout", "stderr"):

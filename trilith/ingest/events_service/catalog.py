@@ -57,6 +57,7 @@ class JobCatalog:
     ) -> None:
         self._examples = examples
         self._update_rule = rules.updates
+        # Updates go to the actions if the job joins, or else to its source. None means that it reads no stream here.
         self._stream = next(iter(rules.consumed_streams), None)
         self.coordinator = coordinator
         self._unsaved: deque[Sequence[WithdrawalChange]] = deque()
@@ -72,6 +73,7 @@ class JobCatalog:
         """Append catalog updates. Items that were withdrawn with `until_updated` become available again."""
         time_us = _call_time_us(request.event_ts_us, now_us)
         records = read_json_lines(request.json_lines)
+        # Clients send an empty request to get the service's time, which they then use for all attempts of a call.
         if not records:
             return pb.ItemsResponse(event_ts_us=time_us)
         updates = self._items.to_updates(records)
@@ -92,6 +94,7 @@ class JobCatalog:
 
         stamped = self._items.with_time(rows, time_us)
         changes = self._items.withdrawal_changes(stamped, time_us)
+        # A retry has the same body and time, and so the same producer. The log drops its repeated sequence number 1.
         producer = SINGLE_USE + xxh3_64_hexdigest(request.json_lines, time_us)
         is_new = streams.stream(self._stream).append(stamped, producer, 1)
         if not is_new and producer in self._applied:
@@ -136,6 +139,7 @@ class JobCatalog:
 
     def retry_unsaved(self) -> None:
         """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
+        # Other threads only append to the deque, so its first `count` entries stay in place without a lock.
         while count := min(len(self._unsaved), _RETRIED_TOGETHER):
             changes = [change for index in range(count) for change in self._unsaved[index]]
             self._change(changes, wait=False)
@@ -167,6 +171,7 @@ class JobCatalog:
 
 
 def _call_time_us(requested_us: int, now_us: int) -> int:
+    # The time 0 means that the request has none.
     if requested_us and not now_us - _DAY_US <= requested_us <= now_us + MAX_SKEW_US:
         raise RecordsError(f"event_ts_us must be within the last day; it is now {now_us}")
     return requested_us or now_us

@@ -121,6 +121,7 @@ class EventsClient(CloseOnExit):
 
     def _change_items(self, method: str, request: Any) -> None:
         """Make an item call whose retries all have one time, which comes from the service's clock."""
+        # An empty update changes nothing, and returns the service's time.
         request.event_ts_us = self.call("UpdateItems", pb.UpdateItemsRequest()).event_ts_us
         if warning := self.call(method, request).warning:
             logger.warning("%s", warning)

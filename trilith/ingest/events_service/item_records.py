@@ -1,4 +1,13 @@
-"""Validate the arguments of item calls, and turn them into catalog updates and withdrawals."""
+"""Validate the arguments of item calls, and turn them into catalog updates and withdrawals.
+
+The item calls are UpdateItems, WithdrawItems and RestoreItems. A catalog update is a record with an item and some of
+its attributes, but no label or other feature. Clients can also append such records to the job's stream directly. A
+feed's outside event is a user's event that belongs to no request. It may carry attributes of its item too.
+
+The list of withdrawals (ps/withdrawals.py) has an entry for each item and cause, and the change with the latest time
+wins. Updates affect two causes. UNLISTED lasts until the item is restored or updated, and UNAVAILABLE follows the
+item's `available` column.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +78,8 @@ class ItemRecords:
         features = (self._item, *attributes)
         spec = spec.restricted_to(features)
         self.column, *self.attributes = spec.columns
+        # Matches only catalog updates, including an item without attributes. It is None if the job cannot tell
+        # updates from examples.
         self._catalog_rule = examples.unskipped_rule
         self._all_columns = examples.features.columns
 
@@ -102,6 +113,7 @@ class ItemRecords:
     def to_updates(self, records: Sequence[Mapping[str, Any]]) -> ItemUpdates:
         """Convert records with an item and some attributes to catalog updates. None and "" clear an attribute."""
         known = [self.column, *self.attributes]
+        # The prefixes of dotted columns, such as "a" and "a.b" for "a.b.c". Callers may send them as nested objects.
         parents = {name[:dot] for name in known for dot in range(len(name)) if name[dot] == "."}
         if parents:
             records = [dict(_flatten(record, parents.difference(known))) for record in records]
@@ -171,9 +183,11 @@ class ItemRecords:
         return records
 
     def refine_times(self, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
-        """Give appended catalog updates their arrival time, if the job's pattern spells it like their own time.
+        """Give appended catalog updates their arrival time, if their own time is only a coarser form of it.
 
-        An update that is dated today would otherwise precede all of today's item calls.
+        With the format "%Y-%m-%d", an update that is dated today means midnight, so it would precede all of today's
+        item calls. If its arrival time (event_ts_us) gives the same string in that format, the exact arrival time
+        replaces the date. Other records keep their times.
         """
         time = self._examples.event_time
         rule = self._catalog_rule
@@ -202,11 +216,16 @@ class ItemRecords:
     def read_appended(
         self, records: pa.RecordBatch, rule: UpdateRule, now_us: int
     ) -> tuple[list[WithdrawalChange], str]:
-        """Return the changes that appended updates make, and a warning about those that training will quarantine."""
+        """Return the changes that appended updates make, and a warning about those that training will quarantine.
+
+        rule: The stream's test for updates. Unlike `_catalog_rule`, it may also match a feed's outside events.
+        """
         fields = {part for name in self.attributes for part in (name, name.partition(".")[0])}
         mask = rule.matches(records)
+        # An outside event can change availability only through an attribute. If the batch has no attribute column,
+        # only the catalog updates matter.
         if self._catalog_rule and fields.isdisjoint(records.schema.names) and mask.any():
-            mask &= self._catalog_rule.matches(records)  # outside events then change nothing
+            mask &= self._catalog_rule.matches(records)
         if not mask.any():
             return [], ""
 
@@ -244,11 +263,15 @@ class ItemRecords:
         rows = self._input_rows(self._examples.features.with_computed_columns(columns)[0])
         items = fids_to_values(self._item.extract(rows, {}).fids)
 
+        # With only_reverses, this ends existing UNLISTED withdrawals, and adds no entries for other items.
         relisted = Cause.UNLISTED.keys(items[self._catalog_rule.matches(updates)])
-        changes = [WithdrawalChange(relisted, False, now_us, only_reverses=True)]
+        changes = [
+            WithdrawalChange(relisted, is_withdrawn=False, times_us=now_us, only_reverses=True)
+        ]
 
         if availability is not None and isinstance(time, EventTimeSpec):
             times_us = EventTimeSpec(time.column).extract(rows)
+            # A record states its availability if it has a value in that column or clears it, and is not rejected.
             is_stated, is_unavailable = availability.read(rows)
             cleared = read_cleared(rows, [availability.feature])
             if cleared is not None:

@@ -156,6 +156,7 @@ class LogFeed:
                 self.is_away = False
                 logger.warning("reading of stream %s has resumed", self._begin.stream)
 
+            # The service sends an empty response when the reader reaches the end of the log.
             self._is_at_end = records is None and not response.lost
             if not self._is_at_end:
                 self._changed.wait_for(

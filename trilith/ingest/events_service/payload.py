@@ -97,6 +97,7 @@ def _check_record_count(objects: int) -> None:
 
 def _msgpack_array_length(data: bytes) -> int:
     """Return the declared length of a msgpack array32, or 0 for any other value."""
+    # The shorter array formats hold at most 65,535 elements, which is below the limit on records.
     return int.from_bytes(data[1:5], "big") if data[:1] == b"\xdd" else 0
 
 
@@ -140,6 +141,7 @@ def read_json_lines(data: bytes) -> list[dict[str, Any]]:
 
 
 def _decode_json_line(line: bytes) -> dict[str, Any] | str:
+    """Return the line's object, or a string that explains why the line is invalid."""
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
     except _REJECTIONS:

@@ -1,4 +1,9 @@
-"""A relay that forwards appends to whichever process currently runs the events service."""
+"""A relay that forwards appends to whichever process currently runs the events service.
+
+A log ignores an append whose sequence number is not above the last one of its producer. That makes retries safe, but
+allows a producer only one append in flight. Each append therefore borrows an idle producer or creates one. The list
+of producers needs no lock, because list.pop() and list.append() are atomic.
+"""
 
 from __future__ import annotations
 
@@ -156,6 +161,7 @@ class EventsRelay:
     def call(self, method: str, request: object, timeout_s: float, token: str | None) -> Any:
         """Call a method that is safe to retry, and return its response. Raises like append()."""
         until_s = self._clock.monotonic_s() + timeout_s
+        # An empty update only returns the service's time. Its size is 0, which ends the recursion.
         if isinstance(request, _ITEM_CALLS) and request.ByteSize() and not request.event_ts_us:
             empty = pb.UpdateItemsRequest()
             request.event_ts_us = self.call("UpdateItems", empty, timeout_s, None).event_ts_us

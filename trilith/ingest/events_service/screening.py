@@ -1,4 +1,11 @@
-"""Validation of appended records, which finds those that the job could never train on (docs/design/joiner.md#validation)."""
+"""Validation of appended records, which finds those that the job could never train on (docs/design/joiner.md#validation).
+
+Each check yields groups of unusable records. A group's mask may select nothing, and is then dropped.
+
+The stream of actions accepts feedback, which needs a request ID, and two kinds of record that have none and bypass
+the join. A catalog update sets an item's attributes. An outside event is a user's event in a feed that belongs to no
+request. In that stream, the UpdateRule matches both kinds.
+"""
 
 from __future__ import annotations
 
@@ -269,6 +276,7 @@ def _screen_join_fields(
 def _screen_actions(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
+    # The actions in events.other_actions are stored without being joined.
     joined = ~action_mask(records, rules.other_actions)
     missing = missing_mask(records, ACTION)
     lacks_request = missing_mask(records, REQUEST)
@@ -283,6 +291,7 @@ def _screen_actions(
         records, rules, now_us, joined, needs_request=joined & ~is_update
     )
     yield from screen_event_types(records, rules.events, joined & is_update)
+    # From here on, both masks cover only feedback.
     joined = joined & ~is_update
     missing = missing & ~is_update
 

@@ -93,8 +93,10 @@ class Sender:
 
         self._changed = threading.Condition()
         self._queue: deque[Item] = deque()
+        # The total records queued, the total sent or abandoned, and the lost ones that no error has reported yet.
         self._queued_count = self._done_count = self._lost_count = 0
         self._failure_reason = ""
+        # The warnings already logged. The empty string, which means no warning, is listed so that it is never logged.
         self._warnings = {""}
         self._stopped = threading.Event()
         # Set if the queued records must be sent without gathering more.
@@ -231,6 +233,7 @@ class Sender:
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each batch may be accepted on its own.
                 results = [self._send_items([batch]) for batch in batches]
+                # max() picks a non-empty reason, if there is one.
                 return sum(count for count, _ in results), max(why for _, why in results)
             lost = lost + part.num_rows
             why = outcome.reason
@@ -265,6 +268,7 @@ class Sender:
                     )
                 last_reason = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
+                    # If this was a retry, an earlier attempt may have stored the records.
                     return _Failure(reason, is_rejection=is_first)
 
                 is_first = False

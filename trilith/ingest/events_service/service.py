@@ -1,4 +1,9 @@
-"""The Events service, which turns requests into appends and reads, and errors into gRPC statuses."""
+"""The Events service, which turns requests into appends and reads, and errors into gRPC statuses.
+
+An append's `on_unusable` decides what happens to records that the job cannot train on. APPEND stores them unchecked,
+and SKIP drops them. By default, they fail the whole request, unless some records are usable and training would
+quarantine all the others.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The streams that a job reads from its events service, and the fields that their records need."""
+"""The streams that a job reads from its events service, and the fields that their records need.
+
+A catalog update is a record that sets an item's attributes and is no example. An outside event is a user's event in a
+feed that belongs to no request.
+"""
 
 from __future__ import annotations
 

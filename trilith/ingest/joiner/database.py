@@ -117,6 +117,8 @@ def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
         copied = bytes(key)
         if copied > last:
             break
+        # Only a temporary file returns memoryviews. They point into the memory map, so a key's address locates its
+        # page.
         if len(keys) % _PREFETCH_EVERY == 0 and isinstance(key, memoryview):
             before = block
             block = pa.py_buffer(key).address // _BLOCK_BYTES * _BLOCK_BYTES

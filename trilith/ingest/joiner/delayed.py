@@ -31,6 +31,7 @@ OFFSET = INTERNAL + "offset"
 OLDEST = INTERNAL + "oldest"
 COLUMNS = (KNOWN, SHOWN_AT, OFFSET, OLDEST)
 NOT_YET = -1
+# As `until_us`, this takes all remaining records. As the OLDEST of the last one, it means that no label follows.
 NONE_LEFT = int(np.iinfo(np.int64).max)
 
 
@@ -49,7 +50,12 @@ def delay_column(records: pa.RecordBatch, name: str) -> I64:
 
 
 class _SortedRun(NamedTuple):
-    """The waiting records of one chunk, sorted by arrival time. The first two fields order the heap."""
+    """The waiting records of one chunk, sorted by arrival time. The first two fields order the heap.
+
+    next_us: The earliest arrival time of a label, which is known_us[0].
+    first_offset: The source offset of the chunk's first record, even after that record has left the run.
+    places: Each record's row in the segment.
+    """
 
     next_us: int
     first_offset: int
@@ -106,6 +112,7 @@ class WaitingRecords:
 
         The records that still wait are moved to disk if they take more than `memory_bytes`.
         """
+        # Every record before the first offset of the earliest waiting run was yielded by an earlier call.
         oldest = min((run.first_offset for run in self._runs), default=0)
         due = sorted(self._take_due(until_us), key=lambda run: run.first_offset)
         if due:

@@ -3,6 +3,10 @@
 An entry holds an impression, its actions, and its due time: the event time at which it is next processed.
 Finished entries stay until space is needed, and then all entries are renumbered. A table at its memory
 limit then also parks its older entries on disk, and recalls each when it is looked up or due.
+
+An entry's number is its index in the table's arrays. Its key has two hashes: `low` covers the request and the item,
+and `high` only the request. A due time of NEVER means that nothing is scheduled. A block is a run of 2 ** BLOCK_BITS
+consecutive entries, which a search for due entries can skip as a whole.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ ENDED = 2
 # `places`, its event time in `shown_us`, and the bits of its value in `serial`.
 _ACTION = 3
 _FIELDS = ROW.names or ()
+# The initial size of the arrays, and the approximate number of due entries to recall or yield at a time.
 _FEWEST = 1 << 14
 # The memory per entry, with its share of the index and of the temporary arrays for renumbering.
 _ENTRY_BYTES = 100
@@ -96,6 +101,7 @@ class JoinEntries:
 
         # The head of each entry's list of actions, the hash index of the keys, and for each block of entries a
         # lower bound on their due times.
+        # In the first two arrays, -1 means an empty list or a free slot.
         self._heads: I32 = np.empty(_FEWEST, np.int32)
         self._slots: I32 = np.full(2 * _FEWEST, -1, np.int32)
         self._bounds_us: I64 = np.full(_block_count(_FEWEST), NEVER, np.int64)
@@ -185,6 +191,8 @@ class JoinEntries:
     def _in_memory_horizon_us(self, until_us: int, most: int) -> int:
         """Like due_cutoff_us(), but count only the entries in memory."""
         # The earliest few blocks give a bound that rules out most other blocks.
+        # The second pass (None) then examines all remaining blocks. If a pass finds more than `most` entries, it
+        # lowers `until_us` to at most the due time of the first entry beyond `most`.
         for count in (2 + (most >> BLOCK_BITS), None):
             blocks = np.flatnonzero(self._bounds_us <= until_us)
             starts = blocks[np.argsort(self._bounds_us[blocks])[:count], None] << BLOCK_BITS
@@ -269,6 +277,8 @@ class JoinEntries:
 
     def _spill_to_disk(self, parked: ParkedRows, entries: I32) -> None:
         """Move entries and their actions to disk. Their places in memory count as finished."""
+        # Estimate the size of each request from 16 bits of its hash. A collision only keeps more entries in memory.
+        # Entries that are due before `taken_us` stay too, because they would be recalled at once.
         requests = self.high[entries].astype(np.uint16)
         is_small = np.bincount(requests)[requests] <= _LARGEST_REQUEST
         entries = entries[is_small & (self.due_us[entries] >= parked.taken_us)]
@@ -276,6 +286,8 @@ class JoinEntries:
         actions = self._actions
         their_actions = np.flatnonzero(np.isin(actions.owners[: actions.used], entries))
         owners = np.concatenate([entries, actions.owners[their_actions]], dtype=np.int64)
+        # The entries come first, and then their actions. An action's row starts as a copy of its entry's row, so both
+        # have the same key and due time, and are recalled together.
         rows = np.empty(len(owners), ROW)
         for name in _FIELDS:
             rows[name] = getattr(self, name)[owners]
@@ -309,6 +321,7 @@ class JoinEntries:
     def _rebuild(self, live: I32, wanted: int) -> None:
         """Keep only these entries, with space for `wanted` in total, and some more for recalled ones."""
         size = wanted + wanted // 8
+        # The new number of each old entry, or -1 if it is dropped.
         number = np.full(self.used, -1, np.int32)
         number[live] = np.arange(len(live), dtype=np.int32)
         for name in _FIELDS:
@@ -338,6 +351,7 @@ class _Actions:
 
     def __init__(self) -> None:
         self.used = 0
+        # For each action, the number of its entry and the index of the next action in that entry's list.
         self.owners: I32 = np.empty(_FEWEST, np.int32)
         self.following: I32 = np.empty(_FEWEST, np.int32)
         self.labels: U8 = np.empty(_FEWEST, np.uint8)

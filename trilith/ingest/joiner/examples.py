@@ -1,4 +1,10 @@
-"""Construction of training examples from impressions and their labels."""
+"""Construction of training examples from impressions and their labels.
+
+Arrays of shape [n, k] have a row for each impression and a column for each of JoinSpec.labels. If JoinSpec.tallied is
+set, the output also has count-only records, which update statistics and are not trained on. The COUNTER column tells
+the records apart: NOT marks an example, SHOWN counts an impression, ACTED counts an action, and LABELED carries a
+deferred label, which is a label that the example did not wait for.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +79,7 @@ def build_count_only_records(
     """Build records that only update statistics, for impressions if `shown` or else for actions."""
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
     reported = undeferred_mask(spec, impressions.num_rows)
+    # Without an action, a value stays null here even if an example would default it to 0.
     reported &= chosen.is_found | [not label.defaults_to_zero for label in spec.labels]
     rows = build_examples(impressions.select(names), spec, chosen, reported, corrects=False)
 
@@ -80,6 +87,7 @@ def build_count_only_records(
     columns[TIME] = arrow_array(at_us)
     columns[COUNTER] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
     if not shown:
+        # Each record has one action. The other labels have the delay -1, so the maximum is that action's delay.
         columns[ACTION_DELAY] = arrow_array(chosen.delays_us.max(axis=1))
     return DueExamples(
         pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us
@@ -145,6 +153,7 @@ def _example_weights(columns: Mapping[str, Column], *, corrects: bool) -> Column
         else parse_numbers(impression_weights).values
     )
     if corrects:
+        # A correction weighs 1 / (1 - score). Clipping the score caps that factor at MOST_WEIGHT.
         scores = np.clip(
             np.nan_to_num(parse_numbers(columns[SCORE]).values), 0.0, 1 - 1 / MOST_WEIGHT
         )

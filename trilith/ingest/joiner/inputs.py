@@ -2,6 +2,10 @@
 
 The watermark follows the event times that were read, not the wall clock, so pausing the process cannot make
 it skip unread records. A partition counts as idle only while it is polled continuously and returns nothing.
+
+Each partition is polled by its own thread. An empty poll gives a chunk that is an idle marker. BEFORE_ALL and
+AFTER_ALL are event times before and after all valid ones, and mean that nothing has been read and that all has been
+read.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ class _Partition:
     newest_us: The latest trusted event time read from this partition.
     vouched_us: The latest event time read from any partition before this partition's last empty poll. While this
         partition is idle, it counts as read up to that time.
+    next: The chunk that was polled but not returned yet, if any.
     listened_s: The total seconds spent polling this partition, excluding pauses.
     quiet_from_s: The value of `listened_s` at which the partition became idle, or None if it is not idle.
     """
@@ -268,6 +273,7 @@ class JoinInputs:
             return AFTER_ALL
         reached_us = min(partition.watermark_us(self._idle_s) for partition in active)
         quiet_s = min(partition.idle_time_s for partition in active)
+        # If even the most recently active partition is idle, its idle time advances the watermark.
         passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
@@ -293,6 +299,7 @@ class JoinInputs:
         except StopIteration:
             partition.has_ended = True
             return False
+        # IDLE means that the wait timed out without a poll result. It is not an empty poll.
         if poll is IDLE:
             return False
         partition.record_response(poll)
@@ -319,6 +326,8 @@ class JoinInputs:
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]
         taken_us = self.newest_us
+        # The number of empty polls in a row. It starts at 1, because only an empty poll after records leads to a
+        # rest.
         quiet_polls = 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():

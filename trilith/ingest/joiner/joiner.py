@@ -14,6 +14,18 @@ Three kinds of impression are treated differently:
   because the joiner can no longer tell whether it is a duplicate.
 - One that the client reports as not shown yields no further records.
 - If a client promises to report which candidates it showed, they become impressions only with that report (reports.py).
+
+The join table (entries.py) has an entry for each key, which is a pair of hashes: one of the request and the item, and
+one of the request alone. An entry is processed when the watermark reaches its due time. It has one of three phases,
+in ascending order:
+
+- WAITING: The example is due JoinSpec.write_delay_us after the impression, or at once if that delay is None.
+- WRITTEN: The example is written, but actions may still give corrections, deferred labels or counts.
+- ENDED: The entry takes no more actions, and only its key is remembered.
+
+An orphan is an entry with actions but no impression, so its `shown_us` is NOT_SHOWN. It is WAITING for
+JoinSpec.remember_us. Its actions are then counted as unmatched, and it is WRITTEN until its impression would be too
+late.
 """
 
 from __future__ import annotations
@@ -235,7 +247,6 @@ class Joiner:
         return examples
 
     def _expire_old_state(self) -> None:
-
         if self.counts.candidates or self.counts.reports:
             self.counts.reports_unmatched += self._expire_held_candidates()
         self._written_keys.drop_before(self.dedup_horizon_us)
@@ -258,6 +269,8 @@ class Joiner:
 
     def restore_actions(self, acted: NewActions) -> None:
         """Restore saved actions and reports. Call this after restore_impressions() for all segments."""
+        # Reports are saved as actions with reserved label numbers above those of all real labels. In ascending order,
+        # these are REPORTED, UNUSED_ITEM and UNUSED_REQUEST.
         self._record_not_shown(acted.filter(acted.labels >= UNUSED_ITEM))
         reports = acted.filter(acted.labels == REPORTED)
         if len(reports.keys):
@@ -347,6 +360,7 @@ class Joiner:
         self.counts.impressions += unusable
         self.counts.unusable_impressions += unusable
 
+        # A value in PLANNED marks a candidate that waits for a report. It is -1 outside the server's slate.
         if PLANNED in records.schema.names:
             # Do not hold candidates that are too late. They are counted like other late impressions.
             rows = np.flatnonzero(
@@ -388,6 +402,7 @@ class Joiner:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
+        # The table may have dropped impressions whose windows have closed, so check those against the written keys.
         ended = np.flatnonzero(shown_us <= self._closed_windows_until_us)
         if len(ended):
             too_late = self._is_too_late(shown_us[ended])
@@ -452,6 +467,8 @@ class Joiner:
         table.phase[counted] = WRITTEN
         self.counts.actions_alone += len(counted)
 
+        # An action is late once no record can carry its label. That is when the example is written, unless a
+        # correction can follow, or the label is deferred and its bit in `reported` is not set yet.
         final_phase = ENDED if spec.emits_corrections else WRITTEN
         late = is_shown & (phases >= final_phase)
         if self._is_deferred.any():
@@ -463,6 +480,7 @@ class Joiner:
             # An action may occur within the first window (`first_us`), but arrive after the example was written. Move
             # the action's time to just after that window, so that the correcting example includes the action.
             missed = is_shown & (phases == WRITTEN) & (actions.times_us <= shown_us + spec.first_us)
+            # An action that precedes its impression by more than `remember_us` never counts, so it is not moved.
             missed &= actions.times_us >= shown_us - spec.remember_us
             late |= missed & ~self._is_timeless[actions.labels]
             times_us = np.where(missed, shown_us + spec.first_us + 1, actions.times_us)
@@ -488,6 +506,7 @@ class Joiner:
             orphans = orphans[np.argsort(-actions.times_us[orphans], kind="stable")]
             entries = entries[orphans]
             due_us = actions.times_us[orphans] + self.spec.remember_us
+            # An orphan that was already counted as unmatched is next due when its impression would be too late.
             due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
@@ -576,6 +595,7 @@ class Joiner:
             if self._is_deferred.any():
                 examples += self._write_deferred_labels(due)
                 continue
+            # If corrections or late counts can follow, an entry is due twice: first to be written, and then to end.
             stays = self.spec.emits_corrections or self.spec.late_us > 0
             if stays:
                 table.phase[unwritten] = WRITTEN

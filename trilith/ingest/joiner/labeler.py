@@ -1,4 +1,15 @@
-"""Selection of the labels of joined impressions, for examples, corrections and count-only records."""
+"""Selection of the labels of joined impressions, for examples, corrections and count-only records.
+
+`entries` are indices into the join table, with one entry for each request and item. ChosenActions has the value and
+the delay of the action that determines each label, as [entries, labels] arrays. A delay of -1 means no action.
+
+A count-only record updates statistics and is not trained on. These records exist only if JoinSpec.tallied is set. A
+deferred label is left out of the example, and follows in its own record. A JoinSpec.write_delay_us of None means the
+policy fake_negatives, which writes each example at once, without actions.
+
+Two bit masks per entry, with one bit per label, prevent repeats. `reported` marks the labels whose correction or
+deferred record is done, and `tallied` marks those whose action was counted.
+"""
 
 from __future__ import annotations
 
@@ -96,6 +107,8 @@ class Labeler:
             return []
 
         chosen = self._choose_actions(entries, self._spec.longest_window_us)
+        # With two_windows, one correction has the labels that differ from those of the first window. With
+        # fake_negatives, each label is corrected once, when its action arrives.
         if self._spec.write_delay_us is not None:
             before = self._choose_actions(entries, self._spec.write_delay_us)
             is_changed = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
@@ -110,6 +123,7 @@ class Labeler:
         is_changed = is_changed[rows]
         chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
         at_once = self._spec.write_delay_us is None
+        # A correction is due at its latest new action with fake_negatives, and otherwise when all windows close.
         waits_us = (
             (chosen.delays_us * is_changed).max(axis=1) if at_once else self._spec.close_delay_us
         )
@@ -131,6 +145,7 @@ class Labeler:
                 continue
             rows = records if is_used.all() else filter_rows(records, is_used)
             new = entries[is_used]
+            # Actions that arrived before their impression can be counted only now.
             touched = np.concatenate([new[table.has_actions(new)], touched])
             nothing = self._no_actions(len(new))
             counters.append(
@@ -145,6 +160,7 @@ class Labeler:
         """Mark the actions of reloaded impressions as counted and written, as they were before the restart."""
         table = self._entries
         if self._spec.tallied is not None:
+            # This call sets the bits in `tallied`.
             self._uncounted_actions(entries)
         if self._spec.policy == "fake_negatives":
             entries = entries[table.phase[entries] == WRITTEN]
@@ -193,6 +209,7 @@ class Labeler:
         if not len(impressions):
             return []
 
+        # Give each marked action a row of its own, in which all other labels have no action.
         indexes = np.arange(len(impressions))
         single = self._no_actions(len(impressions))
         single.values[indexes, labels] = chosen.values[impressions, labels]

@@ -41,6 +41,7 @@ class OutputWriter:
 
     def __init__(self, sinks: Sequence[EventSink]) -> None:
         self._sinks = sinks
+        # The number of examples that the sinks rejected. A sink's append() returns its count, or None for none.
         self.rejected = 0
         self._threads = ThreadPoolExecutor(_THREADS, "join-append")
 

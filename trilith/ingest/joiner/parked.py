@@ -3,6 +3,13 @@
 Due times are rounded down to ticks. One value holds the rows of one request and tick, and the database orders
 the values by tick. Memory holds a sorted 64-bit address for each value: the high bits of the request's hash,
 then the low bits of the tick. Rows with equal addresses share a value, so a collision changes no result.
+
+An address has 44 bits of hash followed by 20 bits of tick. The database key, called a name below, has the same two
+parts in the opposite order. So a request is a range of addresses, and a tick is a range of database keys. An address
+can outlive its value, and then yields no rows.
+
+A row's own key has two hashes: `low` (column 0 of `keys`) covers the request and the item, and `high` (column 1) only
+the request.
 """
 
 from __future__ import annotations
@@ -49,6 +56,7 @@ class ParkedRows:
     def __init__(self, database: Database, longest_wait_us: int) -> None:
         self._database = database
         self._tick_us = max(longest_wait_us // _TICKS_PER_WAIT, _SHORTEST_TICK_US)
+        # The sorted ticks that were parked and have not been taken as due.
         self._ticks: I64 = np.empty(0, np.int64)
         # New addresses gather in a short array, because merging them into the long one moves all of it.
         self._recent: U64 = np.empty(0, np.uint64)
@@ -122,6 +130,7 @@ class ParkedRows:
         """Remove the rows with the sorted hashes `wanted` from some database values, and return them."""
         values = [_decode_rows(transaction.pop(name)) for name in _keys_to_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
+        # Test membership by binary search, and put the other rows back.
         is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
         _append_values(self._group_by_address(rows.compress(~is_wanted))[1], transaction)
         return rows.compress(is_wanted)
@@ -143,10 +152,12 @@ class ParkedRows:
 
 def find_address_indices(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
     """Return the ascending indices of the sorted addresses that equal one of the hashes outside the mask."""
+    # The mask covers the low bits, so the matches of a hash run from those bits all clear to those bits all set.
     lasts = np.unique(hashes | mask)
     ends = np.searchsorted(addresses, lasts, "right")
     counts = ends - np.searchsorted(addresses, lasts ^ mask)
     # Concatenate the ranges [end - count, end).
+    # For example, the ends [3, 9] and the counts [2, 1] give [1, 1, 6] + [0, 1, 2], which is [1, 2, 8].
     places: I64 = np.repeat(ends - counts.cumsum(), counts) + np.arange(counts.sum())
     return places
 

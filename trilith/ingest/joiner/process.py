@@ -8,6 +8,10 @@ After a crash before step 2, the same records are read again. After a later cras
 committed examples, and partitions that already have the sequence number ignore them. That append splits the
 examples among the partitions as the commit recorded, even if the job's settings have changed. So every example
 is written exactly once. A crash point precedes each step, and tests kill the process there.
+
+The Joiner's watermark never moves back in a step, so a step with the watermark BEFORE_ALL joins records without
+advancing it. A Joiner that has caught up is 1 microsecond behind the inputs' watermark, because a window that ends
+exactly there may still get actions. Both watermarks reach AFTER_ALL once the streams have ended.
 """
 
 from __future__ import annotations
@@ -284,6 +288,7 @@ class JoinerProcess(CloseOnExit):
         if not streams or self._joiner.watermark_us < watermark_us - 1:
             # Join at once if the last step had no records, or if it left due examples unwritten.
             return now_s
+        # Wait for the next impressions only if no records await a commit and no saved impressions await loading.
         if self._await_s and IMPRESSIONS in streams and not (self._unsaved or self.is_reloading):
             return now_s + self._await_s
         commit_s = self._committed_s + self._plan.commit_every_s
@@ -482,6 +487,8 @@ def restore_joiner(
     joiner.watermark_us = state.watermark_us
 
     def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8, U32]:
+        # Phases and the bit masks of written deferred labels are not saved. They follow from the delays and the last
+        # watermark of each era (a period with the same label settings) in which the segment existed.
         phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers_segment(shown.segment)]
         phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
@@ -507,6 +514,7 @@ def restore_joiner(
         created = next(era for era in state.eras if era.covers_segment(number))
         joiner.restore_actions(_renumber_labels(actions, created.labels, spec))
 
+    # Each era closed the label windows of the impressions up to its time in this list.
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
     joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.deleted_until_us())
     return joiner

@@ -44,9 +44,12 @@ class RecentTimes:
             # Pad the window with times just before `reached_us`.
             window = np.concatenate([reached_us + np.arange(-LEAST_NEIGHBOURS, 0), window])
 
+        # Number the times consecutively, in place of stream offsets. corrected_times() returns BELIEVED for each time
+        # that is not an outlier among its neighbors.
         offsets = np.arange(len(window)) + max(self.records - len(window), 0)
         corrected = corrected_times(offsets, window, LEAST_JUMP_US, now_us)[-len(times) :]
         is_trusted = corrected == BELIEVED
         if reached_us is not None:
+            # A time that another record has already reached cannot be too far ahead.
             is_trusted |= times <= reached_us
         return int(times[is_trusted].max(initial=BEFORE_ALL))

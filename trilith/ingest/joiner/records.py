@@ -191,6 +191,8 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
     values = np.zeros(len(rows))
 
     if usable.any():
+        # Add an action for each listed item. `items` indexes the flattened lists, and `owners` has the report of each
+        # item. A null item gets no action, but still takes up its position.
         lists = as_lists(column)
         lengths = np.diff(lists.offsets)
         owners = np.repeat(reports, lengths)
@@ -206,6 +208,7 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
         reports = np.append(reports, owners)
         values = np.append(lengths, items - lists.offsets[owners])
 
+    # Sort by time and then by report. The sort is stable, so each request stays ahead of its items.
     order = np.lexsort((reports, times_us[reports]))
     reports = reports[order]
     labels = np.full(len(reports), REPORTED, np.uint8)

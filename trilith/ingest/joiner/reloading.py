@@ -3,6 +3,9 @@
 A restart builds only an index of them, and loads them later. The index is a sorted array with a 64-bit *address*
 for each request: the high bits of the request's hash, followed by the index of the segment that stores it.
 Requests with equal high bits are loaded together, so a hash collision changes no result.
+
+A segment is a stored group of impressions. Its index is its place in `_segment_numbers`, and its number identifies it
+in the store. Column 1 of an impression's key is the hash of its request.
 """
 
 from __future__ import annotations
@@ -40,12 +43,15 @@ class SavedImpressions:
         self._read = read
         # The delay from an impression's event time until it is *due*, which means that the joiner must process it. A
         # WAITING one then becomes an example, a WRITTEN one stops accepting actions, and an ENDED one is forgotten.
+        # The phase indexes this array. Without a write delay, an example is due at once: adding twice BEFORE_ALL
+        # moves any valid time below BEFORE_ALL, to which _due_times_us() raises it.
         write_us = 2 * BEFORE_ALL if spec.write_delay_us is None else spec.write_delay_us
         self._waits_us = np.array(
             [write_us, spec.keep_delay_us, spec.keep_delay_us + spec.remember_us]
         )
 
         self._segment_numbers: list[int] = []
+        # Each added segment's addresses and earliest due time, until seal().
         self._added: list[tuple[U64, int]] = []
         # For each segment, the earliest time at which one of its impressions is due, or NEVER once it is loaded.
         self._due_us: I64 = np.empty(0, np.int64)
@@ -96,6 +102,7 @@ class SavedImpressions:
         for index in np.unique(indices).tolist():
             shown, phases, reported = self._read(self._segment_numbers[index])
             wanted = addresses[indices == index]
+            # Compute the address of every impression in the segment, and search for it among the sorted wanted ones.
             stored = shown.keys[:, 1] & ~_SEGMENT_MASK | index
             is_wanted = wanted.take(np.searchsorted(wanted, stored), mode="clip") == stored
             selected = np.flatnonzero(is_wanted & ~shown.is_held)

@@ -1,6 +1,14 @@
 """Candidates that wait until the client reports which of them it showed (docs/design/joiner.md#impressions).
 
 A reported candidate leaves this stage as an ordinary impression, so the join policies need not know about it.
+
+Either a candidate or its report may arrive first. An entry without a candidate has the `shown_us` NOT_SHOWN. A key
+has two hashes: `low` (column 0) covers the request and the item, and `high` (column 1) only the request. In the key
+of a whole request, both are the request's hash.
+
+A report is a row for its request, whose value is the length of its list, followed by a row for each item, whose value
+is its position. A client may report a request in parts: after [a, b], each of the lists [c], [a, b, c] and [null,
+null, c] puts c at position 2.
 """
 
 from __future__ import annotations
@@ -108,6 +116,8 @@ class HeldCandidates:
         """
         for entry in entries:
             known.setdefault(entry, self._table.reported[entry] - 1.0)
+        # Row 0 is the request, and `end` is its first free position. `earlier` has each item's known position, and
+        # `new` has the listed positions of the items without one.
         request = entries[0]
         end = known[request]
         earlier = np.array([known[entry] for entry in entries[1:]])
@@ -116,6 +126,7 @@ class HeldCandidates:
         # A list with an item at its known position is the whole list. So is one whose nulls skip that far.
         is_continuation = len(new) > 0 and new[0] < end and not (positions[1:] == earlier).any()
         if is_continuation:
+            # Append a list of only new items as a whole. Otherwise, move the first new item to `end`.
             are_all_new = len(new) == len(earlier)
             positions += end if are_all_new else end - new[0]
 
@@ -128,15 +139,18 @@ class HeldCandidates:
         """Record reported items, and return the keys of those that are held. An item's first report counts."""
         table = self._table
         entries = table.find_or_create(reports.keys)
+        # Find the first row of each entry that has no report yet, in the order in which the entries were created.
         first = np.unique(table.serial[entries], return_index=True)[1]
         first = first[table.reported[entries[first]] == 0]
 
         is_request = request_key_mask(reports.keys)
         reported = reports.values.astype(np.uint32) + 1
+        # A request's end grows with every report, whereas an item keeps its first position.
         np.maximum.at(table.reported, entries[is_request], reported[is_request])
         entries = entries[first]
         table.reported[entries] = np.maximum(table.reported[entries], reported[first])
 
+        # If the candidate has not arrived or has expired, the report waits alone until it counts as unmatched.
         lacks_candidate = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
         table.shown_us[entries[lacks_candidate]] = NOT_SHOWN
         table.phase[entries[lacks_candidate]] = WAITING
@@ -161,6 +175,7 @@ class HeldCandidates:
         columns: dict[str, Any] = dict(zip(rows.schema.names, rows.columns, strict=True))
         columns[POSITION] = table.reported[entries].astype(np.int64) - 1
         if PROPENSITY in columns:
+            # The propensity applies only to the position that the server planned.
             is_moved = parse_numbers(columns[PLANNED]).values != columns[POSITION]
             columns[PROPENSITY] = nullify_where(columns[PROPENSITY], is_moved)
         return [(pa.RecordBatch.from_pydict(columns), keys[order], table.shown_us[entries])]
@@ -177,6 +192,8 @@ class HeldCandidates:
     def _drop_due(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
         """Expire entries. Return the request hashes of the unreported requests and of the unmatched reports."""
         table = self._table
+        # A held entry ends now. A report without a candidate is due twice: it is first counted (WRITTEN), and then
+        # ends.
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
         table.phase[due] = ENDED

@@ -45,6 +45,7 @@ class JoinStallDetector:
         self._fault = ""
         self._timeout_s = 0.0
         self._watermark_us = 0
+        # When the watermark last moved or no impression was waiting. It is None while the joiner is not running.
         self._watermark_moved_s: float | None = None
         self._last_step_s = self._held_back_s = 0.0
         self._compiled_s = self._sampled_s = float("-inf")

@@ -5,6 +5,10 @@ keys and times ("k"), and actions ("a"). Each commit adds a piece to the open se
 merged when it is full. A piece of columns is cut into slices, whose keys end with their range of rows, so that
 a late action reads little. Other keys hold the JoinState ("s"), the latest examples ("x"), and the latest event
 time of a deleted key or action ("f").
+
+The key of a piece is its prefix, its segment number and its `part`, which is the number of the commit since the store
+was opened, or 0 for a merged piece. A slice's key adds its first row within the piece and its row count. All these
+numbers are big-endian, so the keys of a segment sort in the order of its rows.
 """
 
 from __future__ import annotations
@@ -112,6 +116,7 @@ class SettingsEra:
 
     def finalized_mask(self, shown_us: I64, is_held: Bool | bool = False) -> Bool:
         """Return a mask of the impressions that took no more actions when this settings period ended."""
+        # A candidate that is held for a report of shown items expires without the extra time for late actions.
         late_us: I64 = np.where(is_held, 0, self.late_us)
         return shown_us + self.close_us + late_us <= self.watermark_us
 
@@ -320,6 +325,7 @@ class JoinStore:
 
     def impressions(self, segment: int) -> NewImpressions:
         """Return the keys and times of a segment's impressions."""
+        # View each _KEY as three words, so that the two hashes form a uint64[n, 2] array without a copy.
         words = self._read_array(_KEYS, segment, _KEY).view("<u8").reshape(-1, 3)
         saved_us = words[:, 2].view("<i8")
         is_held = saved_us > AFTER_ALL

@@ -210,6 +210,7 @@ class _TypeRewriter:
                 "which exceeds the limit"
             )
 
+        # `members` selects only among the fields of the top-level record.
         wanted = fields if depth or self._members is None else self._members
         steps = [
             (name, field.convert)
@@ -257,6 +258,7 @@ class _TypeRewriter:
 
 
 def _rewrite_array(item: _AvroType) -> _AvroType:
+    # If the items take no bytes, _NEVER makes every non-empty array fail to decode.
     schema = {"type": "array", "items": item.schema if item.least_bytes else _NEVER}
     step = item.convert
     # The items may be the key-value entries of a map.

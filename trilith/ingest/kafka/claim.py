@@ -89,7 +89,9 @@ class JoinerClaim(CloseOnExit):
         self._lock = threading.Lock()
         self._stop = threading.Event()
         # Until when no other joiner can take over, or None if the group has never been available.
+        # Minus infinity makes confirm() renew the claim before the next append.
         self._safe_until_s: float | None = None
+        # The latest observed claim of each part.
         self._others: dict[int, _ObservedClaim] = {}
         self._renewals = 0
 
@@ -129,6 +131,7 @@ class JoinerClaim(CloseOnExit):
             before = rivals
             rivals = self._rivals(self._read())
             for part, rival in rivals.items():
+                # A claim that has changed belongs to a running joiner.
                 if rival != before.get(part):
                     raise self._rejection(part, rival)
 
@@ -191,10 +194,12 @@ class JoinerClaim(CloseOnExit):
         """Return the conflicting claims of joiners that may be running. Raise if one has written examples."""
         rivals = {}
         for part, claim in claims.items():
+            # With the same number of joiners, other parts have disjoint requests. Any other claim may overlap.
             is_same_layout = claim.parts == self._claim.parts
             if is_same_layout and part != self._part:
                 continue
 
+            # If this joiner has written before, the examples of a claim to the same part may be its own.
             may_be_resuming = is_same_layout and self._has_written
             if claim.has_written and not may_be_resuming:
                 raise self._rejection(part, claim)
@@ -211,6 +216,7 @@ class JoinerClaim(CloseOnExit):
         return {
             entry.partition: Claim(*_OFFSET.unpack(entry.offset.to_bytes(_OFFSET.size)))
             for entry in self._call("committed", partitions, timeout=_CALL_TIMEOUT_S)
+            # A negative offset means that no claim was committed.
             if entry.offset >= 0
         }
 
