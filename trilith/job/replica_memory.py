@@ -117,5 +117,9 @@ def _largest_served_bytes(plan: JobConfig, served: Sequence[tuple[TableSpec, flo
 
 
 def _reload_peak_factor(parts: int, shards: int) -> float:
-    """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows."""
+    """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows.
+
+    A replica holds 1 / parts of the model, and a shard holds 1 / shards. The second copy of a shard's rows therefore
+    adds up to parts / shards of the replica's rows, but never more than all of them.
+    """
     return 1 + min(parts / shards, 1)

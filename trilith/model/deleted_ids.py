@@ -1,6 +1,11 @@
 """Find the rows and the records that belong to deleted IDs (docs/design/state.md#deletions).
 
 `ids` always maps a column to sorted identities, as in ps.deletions.Deletions.
+
+An identity is the low 48 bits of a feature ID, whose high 16 bits are its slot. Rows are keyed in two ways. An ID's own
+rows have keys that follow from that ID alone. A recommender's pair rows have a hash of a user and an item as their key,
+so they are found by hashing the user with each item in the user's history. If that history is incomplete, every known
+item is tried.
 """
 
 from __future__ import annotations

@@ -79,6 +79,7 @@ def explain(
     """
     masked = _MaskedPredictor(model, inputs, layout, unknown_inputs)
     n = len(masked.names)
+    # One order takes n + 1 predictions, from no feature to all of them.
     affordable = _MOST_IN_ALL // ((n + 1) * masked.occurrences)
     if affordable == 0:
         raise ModelError(
@@ -100,6 +101,8 @@ def explain(
     at_once = max(1, _AT_ONCE // ((n + 1) * masked.occurrences))
     for begin in range(0, len(places), at_once):
         chunk = places[begin : begin + at_once]
+        # mask[order, k, feature] says whether the feature is present after k steps, and moves[order, k] is the change
+        # of the logit in step k. Each feature is credited with the move of its own step.
         mask = chunk[:, None, :] < np.arange(n + 1)[None, :, None]
         moves = np.diff(masked.logits(mask.reshape(-1, n)).reshape(-1, n + 1))
         total += np.take_along_axis(moves, chunk, axis=1).sum(axis=0)
@@ -166,6 +169,7 @@ class _MaskedPredictor:
         lookups = {}
         for table, lookup in self._inputs.lookups.items():
             inverse = dict(lookup.inverse)
+            # This is the index of the row of zeros that __init__ appended.
             unknown = len(lookup.fids)
             for number, field in enumerate(self._fields):
                 if field.table == table:

@@ -64,6 +64,7 @@ class FidColumn:
         lengths = lengths if most is None else np.minimum(lengths, most)
         offsets = np.zeros(len(rows) + 1, np.int64)
         np.cumsum(lengths, out=offsets[1:])
+        # An ID's old index is its new index, plus the distance by which the start of its list moves.
         places = np.arange(offsets[-1]) + np.repeat(begins - offsets[:-1], lengths)
         return self.select_ids(places, offsets)
 
@@ -78,12 +79,14 @@ class FidColumn:
         """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
         if kept.all():
             return self
+        # before[j] counts the kept IDs before index j, so it maps each old offset to the new one.
         before = np.zeros(len(kept) + 1, np.int64)
         np.cumsum(kept, out=before[1:])
         return self.select_ids(kept, before[self.offsets])
 
     def with_rows_replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
         """Return the column with the IDs of `other` for the examples that the mask `rows` selects."""
+        # In the concatenation, example i of `other` is at len(rows) + i.
         return FidColumn.concatenate([self, other]).take(np.arange(len(rows)) + rows * len(rows))
 
     @staticmethod
@@ -185,6 +188,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         if column.offsets is None:
             return PackedColumns(names, column.fids, firsts, zeros, steps, is_compact=True)
 
+        # Each part gets its own line. Those offsets already point into the whole array, so all starts are 0.
         offsets = np.concatenate([steps, column.offsets[firsts[:, None] + steps]])
         lines = np.arange(1, count + 1)
         return PackedColumns(names, column.fids, zeros, lines, offsets, is_compact=True)
@@ -273,6 +277,7 @@ class PackedColumns(Mapping[str, FidColumn]):
         return PackedColumns(self.names, *copied, self.weighted, is_compact=True)
 
     def _copy(self, begins: I64, lengths: I64, offsets: I64) -> tuple[U64, I64, I64, I64]:
+        """Copy each column's ranges (`begins` and `lengths`, both [lines, ranges]), and return the new `arrays`."""
         fids = np.empty(offsets[:, -1][self.lines].sum(), np.uint64)
         starts = np.empty_like(self.starts)
         copy_ranges(self.fids, self.starts, self.lines, begins, lengths, fids, starts)

@@ -107,6 +107,7 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USU
             fids[null_mask(column)] = missing_fid(prefix)
     elif pt.is_dictionary(kind):
         values, codes = dictionary_encode(column)
+        # A null has the code -1, which selects the appended missing ID.
         return np.append(column_fids(prefix, values, missing), missing_fid(prefix))[codes]
     elif pt.is_null(kind):
         return np.full(len(column), missing_fid(prefix), np.uint64)
@@ -198,6 +199,7 @@ def aliases(missing: MissingStrings) -> U64:
         )
 
     # The table has pairs of a key and a value, and uses linear probing.
+    # The key 0 marks a free slot.
     table = np.zeros(2 * ALIAS_SLOTS, np.uint64)
     for word, value in standard_of.items():
         slot = word % ALIAS_SLOTS

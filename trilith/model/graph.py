@@ -212,6 +212,7 @@ class GraphInputs(NamedTuple):
 
     def linear_term(self, variable: str) -> Value:
         """Return the bias plus the weighted dense inputs, [n, 1]; see model.models.linear."""
+        # Prepend a column of ones, because the variable's first weight is the bias.
         return self.numbers.apply("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
 
     def concat_with_dense(self, vectors: Value) -> Value:

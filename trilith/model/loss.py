@@ -157,6 +157,7 @@ class FakeNegativeWeighted(Loss):
 
     def base_logit(self, mean: float) -> float:
         # Of 1 + p examples, p are positive, except possibly at the start of a stream.
+        # So mean = p / (1 + p), and p = mean / (1 - mean). The two limits keep p below 1 if the mean reaches 0.5.
         return _log_odds(min(mean / (1 - min(mean, 0.5)), (1 + mean) / 2))
 
 
@@ -210,6 +211,7 @@ class NumericLoss(Loss):
         total = (count + len(labels)) or 1.0
         distances = labels - np.float64(mean)
         shift = distances.sum() / total
+        # The mean moves by `shift`, which adds shift² to the mean squared distance of the earlier labels.
         spread = (count * (spread + shift**2) + np.square(distances - shift).sum()) / total
         return np.array([total, mean + shift, spread], np.float32)
 
@@ -392,6 +394,7 @@ LOSSES: Mapping[str, Loss] = MappingProxyType(
 
 def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
     """Return loss.predictions(logits), or None if any logit is not finite. Optimized for small arrays."""
+    # For a loss that predicts a plain sigmoid, one kernel computes it and checks the logits.
     if type(loss).predictions is Loss.predictions:
         predictions = np.empty_like(logits)
         fill = sigmoids_small if len(logits) <= BRIEF else sigmoids

@@ -1,4 +1,13 @@
-"""Read a job's stream for a training worker, resuming from the offsets that the shards have applied."""
+"""Read a job's stream for a training worker, resuming from the offsets that the shards have applied.
+
+Terms:
+    pass: One reading of the data, numbered from 0. A partition has a different name in each pass, so the shards keep
+        separate offsets for each. The special pass LABELS tracks the records whose delayed labels have arrived.
+    place: The progress of a pass in records, which is the sum of the offsets of its partitions.
+    stage: "history" or "live" if the job's source combines both, or else None.
+    states: The stream offsets of each shard. They can differ, so reading resumes at their minimum.
+    size_at: A function that returns the size of the batch which begins at a place.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +63,8 @@ if TYPE_CHECKING:
 
 _US = 1_000_000
 # A Kafka message reserves more offsets than it has rows (docs/design/sources.md#merging). When batches are cut, each
-# unused offset counts as the fraction _PADDING of a record.
+# unused offset counts as the fraction _PADDING of a record, so that a batch cannot cover any number of offsets.
+# The fraction is a power of two, whose sums are exact, so the cuts do not depend on the source's chunk sizes.
 _PADDING = 1 / 256
 # _PADDING_IF_DIVIDED replaces it with `active_workers: all`, which needs small batches while the model is young. The
 # shards count unused offsets toward a model's age too, so a larger fraction is needed to keep those batches small.
@@ -115,6 +125,7 @@ def iter_passes(
     # Early stopping pauses the first pass before its last records, and runs the later passes first
     # (docs/design/sources.md#passes). If the second pass is ahead of the first, the run stopped during that pause. The
     # rest of the first pass then gets the highest pass number, so that it waits for the other workers' later passes.
+    # Only the pacing sees that number. The partitions keep the names and offsets of pass 0.
     is_held_out = any(
         positions.get(partition_name_in_pass(name, 1), 0) > positions.get(name, 0)
         for name in partitions
@@ -274,7 +285,7 @@ def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     if plan.open_join is None and not is_tallied(columns):
         return keys
     # Only consecutive records form a slate, because a joiner writes a slate's examples together. Other records of the
-    # same request are later events.
+    # same request are later events. The cumulative sum gives each run of equal keys its own number.
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
 
 
@@ -286,15 +297,17 @@ def _can_merge_batches(plan: Plan, stage: Stage | None) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
     return not (
+        # A merged batch drops the ranks that order simultaneous events, so it allows no state except pair counts.
         any(enricher is not features.pair_counts for enricher in features.enrichers)
         or features.selection
-        or features.slate_columns
-        or plan.train.delay
-        or _has_padded_offsets(plan, stage)
+        or features.slate_columns  # a split at any offset could divide a slate
+        or plan.train.delay  # prepare_batches() never splits a batch with delayed labels
+        or _has_padded_offsets(plan, stage)  # a number of offsets is then not a number of records
     )
 
 
 def _may_have_count_weights(plan: Plan) -> bool:
+    """Return whether an example's weight may be the number of times that it occurred."""
     weight = plan.examples.weight
     return weight is not None and weight.counts is not False and plan.task.events is None
 
@@ -308,6 +321,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     model = Pipeline.from_model(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_for_partitions(plan.source, request.partitions)
+    # A stepwise model takes one optimizer step per batch, instead of one per example.
     is_stepwise = (plan.task.presets.grain or plan.train.grain) != "example"
 
     can_reread = not source.may_grow
@@ -329,7 +343,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
         is_stepwise,
         is_possible,
         plan.train.batch_size,
-        request.pacing.skips_batches,
+        takes_turns=request.pacing.skips_batches,
     )
 
 

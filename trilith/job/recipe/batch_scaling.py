@@ -40,6 +40,7 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
         size *= 2
         reason = f"the default for {weights / 1e6:.0f} million dense weights"
 
+    # `largest` is the size at which growth ends. A PyTorch module's memory use can lower it, even below `size`.
     growth = usual.growth or _NO_GROWTH
     largest = max(size, usual.size << growth.most_doublings)
     if core := find_module_core(model):
@@ -49,7 +50,9 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
         size = largest
         reason = f"the module would need over {_MOST_ACTIVATION_BYTES >> 30} GiB for larger batches"
 
-    # Any further growth begins when the usual schedule has reached `size`.
+    # Any further growth begins when the usual schedule has reached `size`. That schedule first doubles after
+    # 2 ** `after` records, and again whenever the record count doubles, so each skipped doubling adds 1 to `after`.
+    # A difference of bit lengths counts doublings: from a usual size of 32 to 128, two are skipped.
     skipped = max(size.bit_length() - usual.size.bit_length(), 0)
     growth = growth._replace(
         after=growth.after + skipped,

@@ -1,6 +1,10 @@
 """Choose defaults for the settings that a job omits, based on its model, features and store.
 
 benchmarks/defaults.py measures these defaults. An existing store keeps the defaults it was created with.
+
+In this module, `stored` is the recipe of an existing model, or None for a new model. Presets are the defaults that a
+task (such as a bandit) imposes, and a preset of None leaves the choice to this module. A Decision holds a value, the
+reason that the user is shown, and the job key that changes the value.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ class Defaults:
 
     @property
     def _keeps_adapting(self) -> bool:
+        """Whether step sizes have a lower bound. This is the default, except for stores of earlier releases."""
         configured = self.job.settings.train.keep_adapting
         is_new = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
         return is_new if configured is None else configured
@@ -134,6 +139,7 @@ class Defaults:
         if self._presets.initial_bias is not None:
             return self._presets.initial_bias
 
+        # A stored bias that is fixed for none of the reasons above marks a store that does not track the base rate.
         was_fixed = stored is not None and stored.initial_bias.value is not None and not was_raw
         has_base_rate = self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)

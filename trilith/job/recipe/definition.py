@@ -1,6 +1,7 @@
 """A model's definition: the keys of a job that are needed to use its model without the job's data or services.
 
-Each key declares its scope (base.section.Scope), which decides whether the definition keeps it.
+Each key declares its scope (base.section.Scope), which decides whether the definition keeps it. A `model` key is
+stored, and a `run` key is not. A `both` key is stored, and also counts among the runtime_keys().
 """
 
 from __future__ import annotations

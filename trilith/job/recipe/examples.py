@@ -81,6 +81,7 @@ def build_feature_spec(
         if "pooling" not in section.model_fields_set:
             feature = pooling.apply(feature)
         if isinstance(feature, Numeric) and feature.normalised:
+            # A stored feature keeps its kind of scaling. A new one is standardized if all labels use the squared loss.
             scale = stored_settings.get(feature.name, {}).get("scale")
             is_standardized = (scale == STANDARDIZED) if scale else is_squared
             feature = replace(feature, standardised=is_standardized)
@@ -130,6 +131,7 @@ def _check_members(job: LoadedJob, place: int, feature: Feature, names: Sequence
     section = job.settings.features[place]
     for member in feature.member_names:
         if member not in names:
+            # Report the error at the key whose value is this name. Otherwise the name is in the list `of`.
             key = next((key for key, value in section if value == member), "of")
             job.reject(
                 ("features", place, key),

@@ -86,5 +86,6 @@ def _stored_order(sections: Sequence[FeatureSection], stored: Features) -> tuple
         and section.name not in stored_names
     }
 
+    # This is each stored feature's index in the job, or None if it was removed. No renamed feature has slot 0.
     kept = (places.get(feature.name, renamed_by_slot.get(feature.slot or 0)) for feature in stored)
     return tuple(dict.fromkeys(place for place in (*kept, *places.values()) if place is not None))

@@ -70,6 +70,7 @@ def _infer_encoding(inputs: RecipeInputs, features: FeatureSpec, name: str) -> d
             encoding |= of_chunk
             # Clicks that come first, with some double clicks, look like 1/2 until a 0 follows.
             # A file that is sorted by label shows no encoding until its second class begins.
+            # So read on while the encoding is unknown or 1/2 (FROM_ONE).
             if of_chunk.get(name, FROM_ONE) != FROM_ONE:
                 break
     return encoding

@@ -1,4 +1,9 @@
-"""Resolve a job's `pairs` section. No data is read, so the job file alone determines what is counted."""
+"""Resolve a job's `pairs` section. No data is read, so the job file alone determines what is counted.
+
+Labels are counted by keys. A key is a tuple of one or two members, and a member is either an ID feature (Ids) or a
+numeric feature that is cut into buckets (Buckets). A bucket lies between two edges or, if there are no edges, holds the
+float32 values that differ only in their low bits.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ if TYPE_CHECKING:
 # The number of features that are also counted alone. Members of pairs come first.
 _MOST_SINGLES = 48
 # The low bits of a float32 that buckets ignore: in pairs without boundaries, and for a number alone.
+# The mantissa has 23 bits, so _COARSE gives one bucket per power of two, and _FINE gives 256.
 _COARSE = 23
 _FINE = 15
 # A numeric label says more per example than a click, so it is also counted in buckets that are halved this often.
@@ -152,6 +158,7 @@ def _subdivide_buckets(member: Member, bits: int) -> Member:
 
     edges = np.array(member.edges)
     shares = np.arange(1, 2**bits) / 2**bits
+    # Each row has the evenly spaced new edges of one bounded bucket: with 2 bits, the edges 0 and 8 give 2, 4 and 6.
     inner = edges[:-1, None] + np.diff(edges)[:, None] * shares
 
     # The outer buckets are unbounded, so their new edges lie at growing distances of 0 to 3 widths.

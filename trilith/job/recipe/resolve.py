@@ -1,4 +1,8 @@
-"""Resolve a job's recipe, and read the recipe of a checkpoint."""
+"""Resolve a job's recipe, and read the recipe of a checkpoint.
+
+`inputs.stored` is the recipe of the checkpoint that the job resumes or starts from, or None. `inputs.is_new` is False
+only if the job resumes or loads its own model, so a warm start is new and also has a stored recipe.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         ignores_order=Decision(False) if groups else decide_ignores_order(inputs, features),
         has_grouped_ties=grouping.has_grouped_ties,
         is_grouped=grouping.is_grouped,
+        # These flags turn on newer behavior. A stored model keeps its flags, so an upgrade does not change it.
         shuffles=inputs.is_new or (stored is not None and stored.shuffles),
         rates_vectors=stored is None or stored.rates_vectors,
         compresses_numbers=stored is None or stored.compresses_numbers,

@@ -147,6 +147,8 @@ def _dense_specs(
     ]
 
     if any(isinstance(table.optimizer, Kalman) for table in tables):
+        # GAINS has one row ("") that belongs to no feature, and then one for each feature. A feature's two columns hold
+        # its gain minus one, and the mean square of that gain's updates.
         names = (("", 1), *((field.name, 1) for field in features.layout.fields))
         dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
 
@@ -250,6 +252,7 @@ def _table_spec(
         require_compatible(job.document, "optimizer other than Kalman", at=(*path, key))
         if shards > 1:
             require_compatible(job.document, "shards without Kalman", at=("train", "shards"))
+    # Probe the optimizer with a dummy row. Its evidence is None if its state gives no measure of confidence.
     state = np.ones((1, optimizer.state_width(1)), np.float32)
     if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
         require_compatible(job.document, "optimizer without confidence")

@@ -1,4 +1,8 @@
-"""Decide whether a job's examples form slates."""
+"""Decide whether a job's examples form slates.
+
+The configured slates are those that the job file describes, and the trained slates are those of a checkpoint. A
+decision whose value is None means no slates. A model is `is_loaded` if it is only used, as by `trilith score`.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,8 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
         return configured
 
     if trained is not None:
+        # If both have slates, the job's current column applies. Otherwise the trained decision stays, unless a key that
+        # declares slates was added or removed. A loaded model, or one whose slates were too small, keeps it even then.
         if configured.value and trained.value:
             return configured
         is_declared = _model_declares_slates(configured) or _model_declares_slates(trained)
@@ -52,7 +58,10 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
 
 
 def _trained_slates(inputs: RecipeInputs) -> Decision[Slates | None] | None:
-    """Return the slates with which the stored or base model counted its statistics, if it has any."""
+    """Return the slates with which the stored or base model counted its statistics, if it has any.
+
+    None means that there are no such statistics. Decision(None) means that they were counted without slates.
+    """
     recipe = inputs.stored
     if recipe is None and inputs.version > LEGACY_VERSION:
         recipe = inputs.base

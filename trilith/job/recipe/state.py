@@ -83,6 +83,7 @@ def with_state_tables(
             width = enricher.width
             slot_ttls = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
             stored_table = stored.get(enricher.table)
+            # A stored table never narrows, and keeps its unused slots until their rows have expired.
             if stored_table is not None:
                 width = max(width, stored_table.width)
                 slot_ttls = {**dict.fromkeys(stored_table.slots, _UNUSED_TTL_S), **slot_ttls}

@@ -1,4 +1,10 @@
-"""Resolve a job's `statistics` section: which IDs get statistics, and which become model inputs."""
+"""Resolve a job's `statistics` section: which IDs get statistics, and which become model inputs.
+
+A statistic is one model input. It is a measure (such as a count or rate) of an outcome (a view or a label) in a time
+window, for a key (the IDs of one or two features). Its context says how it is compared within a slate. The context ""
+is the plain value, and the outcome "" and the window 0 mean that the measure has none. Windows are sorted, so
+`windows_s[-1]` is the longest.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Check a job's keys against the compatibility table."""
+"""Check a job's keys against the compatibility table.
+
+Each table maps a condition to {settings: message}, and a rule applies if both the condition and the settings hold. Both
+are terms in the notation of _matching_keys(). A trait is a named test of the job's keys. A use is a fact that the keys
+do not show, so the caller states it.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +124,7 @@ def _values_at(
             yield path, value
     elif isinstance(value, dict | list):
         names = keys[0].lstrip("!").split("|")
+        # "*" is treated as all names other than "*".
         is_negated = keys[0].startswith(("!", "*"))
         children = value.items() if isinstance(value, dict) else enumerate(value)
         for key, item in children:

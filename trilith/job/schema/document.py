@@ -266,6 +266,7 @@ def referenced_variables(text: str) -> list[str]:
 
 def escape_variables(text: str) -> str:
     """Escape each ${NAME} in a string, so that variable expansion returns the original string."""
+    # The unset variable expands to its default, "$", and the result is not expanded again.
     return text.replace("${", "${LITERAL_DOLLAR:-$}{")
 
 

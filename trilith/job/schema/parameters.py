@@ -66,6 +66,8 @@ def _read_optimizer(value: Any) -> Optimizer:
         return optimizer_from_mapping(value)
     except SpecError as error:
         text = str(error)
+        # The error names the offending key only in its text. Suggest the nearest key, or the nearest kind if the kind
+        # is unknown. If an unknown key resembles one of the `dense` section, suggest that one instead.
         wrong_key = next((key for key in value if f" {key} " in text or f"'{key}'" in text), None)
         kind = str(value.get("kind"))
         is_known = kind in OPTIMIZERS

@@ -149,7 +149,11 @@ def _with_note(message: str, note: str) -> str:
 
 
 def _to_path(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
-    """Convert a pydantic error location to a key path, dropping the names of union members."""
+    """Convert a pydantic error location to a key path, dropping the names of union members.
+
+    A name that the document lacks is taken to be a union member.
+    keep_last: Keep the last name in any case, because the error is about that key, which may be missing.
+    """
     path: KeyPath = ()
     for place, key in enumerate(location):
         here = document.value_at(path)
@@ -172,6 +176,7 @@ class _Schema:
         return []
 
     def tags(self, document: Document, path: KeyPath) -> list[str]:
+        """Return the values of the key, such as `kind`, that selects a variant of the section at a path."""
         mapping = (
             self._schema_at(document, path, choose=False)
             .get("discriminator", {})
@@ -203,6 +208,7 @@ class _Schema:
     def _schema_at(
         self, document: Document, path: KeyPath, *, choose: bool = True
     ) -> dict[str, Any]:
+        """Return the schema at a path. With `choose`, narrow a tagged union there to the document's variant."""
         schema: dict[str, Any] = dict(self._root_schema)
         for end, key in enumerate(path):
             schema = self._child_schema(

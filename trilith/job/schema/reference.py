@@ -76,6 +76,7 @@ class _Walk:
     def visit(self, place: str, schema: Mapping[str, Any], description: str) -> None:
         """Document the section at a path, and then its nested sections."""
         options = self._nested_sections(schema)
+        # Each option is one variant of the section. The tag is the key whose constant value selects it, such as `kind`.
         tag = next(
             (key for key, member in options[0]["properties"].items() if "const" in member), None
         )
@@ -85,6 +86,7 @@ class _Walk:
         else:
             variants = {_tag_value(option, tag): _first_paragraph(option) for option in options}
 
+        # Collect the variants that have each key, and the schema and description of each nested section by its path.
         kinds_of: dict[ReferenceKey, list[str]] = {}
         nested: dict[str, tuple[Mapping[str, Any], str]] = {}
         for option in options:
@@ -189,6 +191,7 @@ class _Walk:
         several = schema.get("anyOf") or schema.get("oneOf")
         if several is None:
             return [dict(schema)]
+        # A duration or size is documented as one type, although it has several spellings.
         if several[0].get("pattern") in _PATTERNS:
             return [several[0]]
         return [variant for branch in several for variant in self._variants(branch)]

@@ -104,6 +104,7 @@ class Feed(NextItem):
         for place, (section, head) in enumerate(zip(sections[1:], heads[1:], strict=True), 1):
             with self.job.located_at("labels", place):
                 spec = LabelSpec(section.column, section.positive_if, head.loss)
+            # The salt is a hash of the label's definition, so it changes if the label is redefined.
             definition = (
                 head.name,
                 section.column,
@@ -149,6 +150,7 @@ class Feed(NextItem):
             ]
 
         keys = self.job.document.root
+        # A context feature is not an attribute, has no attributes, and is not the user, item or guest.
         owners = {entry.get("attribute_of") for entry in keys["features"]}
         owners |= {self.user, self.item, self._options.guest}
         for entry in keys["features"]:

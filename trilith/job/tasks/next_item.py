@@ -82,6 +82,7 @@ class NextItem(Task):
         job = self.job
         model = self._options
         features = job.settings.features
+        # The plain features are those that may serve as the user, item or guest.
         plain = [
             feature.name
             for feature in features

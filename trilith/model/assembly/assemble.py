@@ -1,4 +1,9 @@
-"""Assemble raw columns into a training batch of features, labels and event times, and list the bad rows."""
+"""Assemble raw columns into a training batch of features, labels and event times, and list the bad rows.
+
+A catalog update is a record that sets an ID's attributes and is not an example. That ID's feature is the owner of the
+attributes. A listing is a recommender's record that only lists an item. Readers do not raise for an invalid value. They
+record it in InputRows.rejections, and the rejected rows are dropped at the end.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +118,7 @@ class ExampleSpec:
         """The raw columns whose only use is to become the feature IDs of categorical features."""
         if self.explode or self.features.computed:
             return frozenset()
+        # All features count as one use. A feature that needs the raw value adds a second, which excludes its columns.
         uses = [*self._required_column_uses, *self.optional_columns]
         for feature in self.features.features:
             if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
@@ -274,6 +280,7 @@ class ExampleSpec:
 
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
         described = spec.restricted_to(_updatable_features(spec, owners))
+        # An update may omit attributes, so a check rejects only the values that are present.
         for name in self.checks.keys() & described.columns:
             checked = rows.isolated_view()
             self.checks[name].apply(name, checked)

@@ -85,6 +85,8 @@ class EventTimeSpec:
         else:
             times = parse_times(column, self.format, zone)
 
+        # The parsers mark invalid times with negative values. A row keeps its first rejection, so the specific reasons
+        # come first.
         bad = (times < 0) | (times >= LIMIT_US)
         if bad.any():
             rows.reject(

@@ -2,6 +2,11 @@
 
 The record keeps a single stream offset and is used either whole or not at all. A click on an item that was
 not shown, or lists of different lengths, invalidate the entire record.
+
+Three arrays relate the records to the examples. `sizes` has each record's number of examples, `records` has each
+example's record, and `places` has each example's position in its list. The sizes [2, 0, 3] give the records [0, 0, 2,
+2, 2] and the places [0, 1, 0, 1, 2]. `chosen` has each record's list of clicks, and `owners` has the record of each
+entry of those lists.
 """
 
 from __future__ import annotations
@@ -255,6 +260,7 @@ class ExplodeSpec:
     ) -> _ListSlices:
         """Read a column with one value per item, and reject records whose list has the wrong length."""
         per_item = self._read_as_lists(columns, name, rejections)
+        # An empty last value is dropped only if it is one too many. Otherwise it is the last item's missing value.
         extra = per_item.closed & (per_item.lengths == sizes + 1)
         lengths = per_item.lengths - extra
         differs = (lengths != sizes) & (lengths > 0) & (sizes > 0)
@@ -323,6 +329,8 @@ class ExplodeSpec:
         if name in self.whole and is_list(column.type):
             return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
 
+        # Each step below splits the values further. Indexing the new offsets by the old ones gives each record's range
+        # among the new values: the old offsets [0, 2, 3] and the new ones [0, 1, 4, 6] give [0, 4, 6].
         parsed = None
         if pt.is_string(values.type):
             parsed = parse_lists(values, self.separator, in_lists=is_list(column.type))
@@ -356,6 +364,7 @@ class ExplodeSpec:
         owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
         numbers = parse_numbers(chosen.values, self.missing)
         places = numbers.values - self.first_place
+        # The number just before the first position means no click, as a missing value does.
         has_click = ~numbers.missing_mask & (places != -1)
         owners = owners[has_click]
         places = places[has_click]
@@ -377,19 +386,20 @@ class ExplodeSpec:
         owners = owners[present]
         wanted = wanted[present]
 
-        distinct, numbers = np.unique(wanted, return_inverse=True)
+        distinct, chosen_codes = np.unique(wanted, return_inverse=True)
         is_invalid = np.zeros(len(chosen.lengths), np.bool_)
         is_clicked = np.zeros(len(records), np.bool_)
         if not len(distinct):
             return is_clicked, is_invalid
 
+        # Find the examples whose item was clicked in any record. A code is an index into `distinct`.
         shown = self._hash_values(items)
-        places = np.minimum(np.searchsorted(distinct, shown), len(distinct) - 1)
-        matched = np.flatnonzero(distinct[places] == shown)
+        shown_codes = np.minimum(np.searchsorted(distinct, shown), len(distinct) - 1)
+        matched = np.flatnonzero(distinct[shown_codes] == shown)
 
         # Encode each (record, item) pair as one integer.
-        pairs = records[matched] * len(distinct) + places[matched]
-        chosen_pairs = owners * len(distinct) + numbers
+        pairs = records[matched] * len(distinct) + shown_codes[matched]
+        chosen_pairs = owners * len(distinct) + chosen_codes
         is_clicked[matched[np.isin(pairs, chosen_pairs)]] = True
         is_invalid[owners[~np.isin(chosen_pairs, pairs)]] = True
         return is_clicked, is_invalid

@@ -63,6 +63,7 @@ class LabelDelay:
         if (known_us < event_ts_us).any():
             known_us = _undo_rounding(known_us, event_ts_us, self.known_at.zone)
 
+        # A missing or unreadable time is 0, so it looks too early here. The loop corrects those reasons.
         reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
         for row, rejection in rows.rejections.items():
             if not rejection.is_missing:

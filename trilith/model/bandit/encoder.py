@@ -1,6 +1,10 @@
 """Summarize the context and the numeric attributes of examples in vectors of a fixed size.
 
 The random directions are hashes of columns and IDs, so they need no storage. Stored heads depend on them.
+
+A head is a vector of weights for the context vector. A generation is a set of features that were added to the model
+together, and a feature's peers are the features that are at least as old. Each projection is divided by the square root
+of the number of peers, so adding features leaves the earlier projections unchanged.
 """
 
 from __future__ import annotations
@@ -102,7 +106,10 @@ class Encoder:
 
 
 def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
-    """Return where each example's IDs begin if the named columns, and `more` single-valued ones, are concatenated."""
+    """Return where each example's IDs begin if the named columns, and `more` single-valued ones, are concatenated.
+
+    With n examples, the IDs of example i in column c are at offsets[c * n + i] : offsets[c * n + i + 1].
+    """
     columns = [batch.columns[name] for name in names]
     if all(column.offsets is None for column in columns):
         return np.arange((len(names) + more) * batch.size + 1)

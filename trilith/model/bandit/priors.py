@@ -2,6 +2,9 @@
 
 A dense variable of priors has a pair for each variance: its logarithm, relative to its initial value, and the
 accumulator that scales its steps.
+
+The pairs lie side by side, in one row per field (a feature or number). A field of single weights has one pair. A head,
+which is a vector of weights for the context vector, has one for each of its three parts.
 """
 
 from __future__ import annotations

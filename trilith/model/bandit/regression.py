@@ -6,6 +6,10 @@ one feature or number. The kernels get the rows of a table and those of the matc
 
 Rows hold sums of evidence. The "gradients" are the negated changes of those sums, which shards apply by SGD at
 rate 1. A batch is filtered one example at a time inside the worker, so the number of shards does not matter.
+
+A term is one summand of an example's logit: a row of that array, times a multiplier. Terms are ordered by field and
+then by example. With n examples, those of field f and example i are at offsets[f * n + i] : offsets[f * n + i + 1] in
+Terms.rows and Terms.values. A candidate mask (Terms.own) is 0 for the fields that add the same to all candidates.
 """
 
 from __future__ import annotations
@@ -127,6 +131,7 @@ class _HeadFields:
 
         n = inputs.batch.size
         head_rows = _head_rows(inputs)
+        # A head gets the prior of the field whose terms use it. The zeros already cover field 0.
         field_of_head = np.zeros(sum(map(len, head_rows)), np.int64)
         for field in range(1, len(precisions)):
             begin = terms.offsets[field * n]
@@ -214,6 +219,8 @@ class BayesianRegression:
         weight_gradients = _evidence_gradients(
             arguments.sums, weight_evidence, options.memory, precision_column=1
         )
+        # A head's row has d floats of information and then its precision matrix, so column d is the precision of its
+        # constant part.
         head_gradients = _evidence_gradients(
             heads, head_evidence, options.memory, precision_column=options.context_size
         )

@@ -38,6 +38,8 @@ class SolvedHeadCache:
         slot_by_key = self._slots
         capacity = max(_MOST_FLOATS // self._size**2, len(keys))
         slots = np.array([slot_by_key.setdefault(key, len(slot_by_key)) for key in keys], np.int64)
+        # Slots can be reassigned safely, because the kernel solves a head again if its slot's tag differs. The second
+        # call fits, because the capacity is at least len(keys).
         if len(slot_by_key) > capacity:
             slot_by_key.clear()
             return self.solve_heads(keys, parts, priors)

@@ -115,7 +115,12 @@ def _time_text(value: datetime) -> str | None:
 
 @dataclass(frozen=True, kw_only=True)
 class FractionRules:
-    """The rules that equate a fraction's 32-bit and 64-bit forms (docs/reference/input-data.md#precision)."""
+    """The rules that equate a fraction's 32-bit and 64-bit forms (docs/reference/input-data.md#precision).
+
+    For example, 0.1 as a float32 widens to 0.10000000149011612, and shorten() turns that back into 0.1. A fraction is
+    shortened if it is exactly a float32, or if it has too many decimals to be a code. No rule applies unless
+    `rounds_fractions` is set.
+    """
 
     rounds_fractions: bool = False
 

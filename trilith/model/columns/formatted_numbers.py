@@ -113,6 +113,7 @@ def remove_units(column: Column, number_format: str) -> Column:
 
 def infer_number_format(texts: Collection[str]) -> str | None:
     """Return the format that fits all of these distinct strings, or None."""
+    # Prefer a string that starts with a digit. The second key makes the choice independent of the order.
     sample = max(texts, key=lambda text: (text[0].isdigit(), text), default="")
     match = _WITH_UNIT.fullmatch(sample)
     if match is None or not any(match.groups()):

@@ -86,6 +86,7 @@ def split_values(
 
     values = parsed.lists.values.fill_null(pa.scalar("")) if gaps else parsed.lists.values
     parts = _split_on_separator(values, separator)
+    # Each row has a range of values, and each value a range of parts. Composing the offsets gives each row's parts.
     return ParsedLists(ListColumn(parts.offsets[parsed.lists.offsets], parts.values), parsed.broken)
 
 

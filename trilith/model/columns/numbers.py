@@ -111,6 +111,7 @@ def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColu
     values[rows] = irregular.values
     if irregular.unreadable is None:
         return NumericColumn(values)
+    # Reuse the mask, which from here on marks only the unreadable values.
     is_irregular[rows] = irregular.unreadable
     return NumericColumn(values, is_irregular)
 
@@ -131,6 +132,7 @@ def _parse_irregular_strings(column: Column, missing: MissingStrings) -> Numeric
 def _parse_special_words(
     column: Column, values: F64, failed: Bool, undecodable: Bool | None
 ) -> NumericColumn:
+    """Retry the `failed` strings as true or false, and then as formatted numbers such as "12%"."""
     lower: Any = pc.call_function("utf8_lower", [trim_and_nullify_blanks(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
         matches: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)

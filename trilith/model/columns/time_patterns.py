@@ -83,6 +83,7 @@ class TimePattern:
     def __init__(self, pattern: str) -> None:
         """Compile a strptime pattern. Raises ValueError if it is invalid or lacks a year."""
         self._tokens = list(_tokenize_pattern(pattern))
+        # A final literal Z is read as the UTC offset %z.
         if self._tokens[-1:] == [("", "Z")]:
             self._tokens[-1] = ("z", "")
         letters = [letter for letter, _ in self._tokens if letter and letter != "%"]
@@ -108,6 +109,8 @@ class TimePattern:
         if not self._letters <= _ARROW_DIRECTIVES:
             return self._parse_with_regex(texts, zone)
 
+        # Parse with Arrow, and then check with the regex the rows that failed (day 1 below) or fell on the first days
+        # of a month, which may be overflows such as February 30.
         read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
         times = to_int64_filled(read.cast(pa.int64()))
         day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
@@ -165,7 +168,11 @@ class TimePattern:
     def _days_since_epoch(
         self, number: Callable[..., I64], fields: Mapping[str, Any]
     ) -> tuple[I64, Bool]:
-        """Return the days since 1970, and a mask of the valid dates."""
+        """Return the days since 1970, and a mask of the valid dates.
+
+        number: Returns the integers of a directive, or its second argument (default 0) if the pattern lacks it.
+        fields: The matched strings, by the letter of their directive.
+        """
         years = number("Y")
         if "y" in fields:  # as in POSIX, 69 to 99 mean 1969 to 1999
             years = number("y")
@@ -175,6 +182,7 @@ class TimePattern:
         names = fields.get("b", fields.get("B"))
         months = number("m", 1) if names is None else _month_numbers(names)
         is_valid = (years > 0) & (months >= 1) & (months <= 12)
+        # M8[M] counts months since 1970, and M8[D] days. A day that the month lacks lands in another month.
         month = ((np.where(is_valid, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
 
         days = number("d", 1)

@@ -135,6 +135,7 @@ def scalar_time_us(value: object, unit: str) -> int | None:
     """Convert whole seconds or milliseconds, or a datetime, like parse_times(). Return None for other values."""
     time_us = NO_TIME
     if isinstance(value, datetime):
+        # `unit` may also be a strptime pattern, which this function does not handle.
         is_pattern = "%" in unit
         if value == value and not is_pattern:  # pandas' NaT differs from itself
             aware = value if value.tzinfo else value.replace(tzinfo=UTC)
@@ -250,6 +251,7 @@ def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
 def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I64:
     wide: Any = column.cast(pa.float64())
     values: F64 = wide.to_numpy(zero_copy_only=False)
+    # AUTO gets the ratio 1, and so skips the fast path, which is only for units above a microsecond.
     numerator, denominator = UNITS.get(unit, (1, 1))
 
     # In this range, the products of whole numbers are exact too.
@@ -260,6 +262,7 @@ def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I
     ):
         return np.rint(values * numerator).astype(np.int64)
 
+    # Convert the whole parts exactly, as integers. Then recompute the valid times that have a fraction.
     valid = (values >= 0) & (values < 2.0**63)  # False for NaN
     values = np.where(valid, values, NO_TIME)
     whole = np.trunc(values)
@@ -289,6 +292,7 @@ def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
 
         rows = np.flatnonzero(is_unparsed)
         decimals = np.empty(len(column))
+        # Like parse_integers(), the kernel returns the number of strings that it could not parse.
         are_all_decimals = not column.null_count and not parse_decimals(
             *text_buffers(column), decimals, is_unparsed
         )

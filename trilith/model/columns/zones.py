@@ -39,6 +39,7 @@ class Zone:
         self._offsets_us = np.array(offsets_s, np.int64) * _SECOND_US
         self._changes_us = np.array(changes_s, np.int64) * _SECOND_US
         # A repeated hour means its first occurrence. A skipped hour uses the earlier offset.
+        # Both follow from placing each change at the later of its two local times, which the larger offset gives.
         latest_us = np.maximum(self._offsets_us[1:], self._offsets_us[:-1])
         self._local_changes_us = self._changes_us + latest_us
 

@@ -90,6 +90,7 @@ class TextEncoder:
     def encode(self, text: str) -> F32:
         """Return the embedding of a text as float32[size]. Do not modify the result."""
         key = self._cache_key(text)
+        # The encoder runs outside the lock. Two threads may encode the same text, and then store equal vectors.
         vector = self._cache.get(key)
         if vector is None:
             vector = self._encode_one(text)

@@ -71,11 +71,14 @@ class AttributeLists(AttributeEnricher):
             column = examples.columns[feature.name]
             stored = read_stored_lists(rows, slot_prefix(feature.name, feature.slot))
 
+            # In serving (no ticks), the stored lists are the result if no example has values and all have a row.
+            # `places` has each example's index in `rows`, or -1 if its ID is missing or a placeholder.
             is_plain_read = examples.ticks is None and examples.batch.cleared is None
             if is_plain_read and not len(column.fids) and places.min(initial=0) >= 0:
                 examples.columns[feature.name] = stored.take(places)
                 continue
 
+            # A cleared list counts as a value, and is stored as an empty list.
             has_values = column.lengths > 0
             column = column.filter_ids(~is_missing(column.fids))
             has_values |= examples.batch.cleared_mask(feature.name)
@@ -83,6 +86,8 @@ class AttributeLists(AttributeEnricher):
             _write_lists(updates, new, column.take(written, feature.max_values))
 
             # Each example takes its own values, those of example source - 1, or a stored row if its source is 0.
+            # A source of -1 means no value, so the example keeps its empty list. `chosen` indexes the `size` lists of
+            # the batch, followed by the stored lists.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
             examples.columns[feature.name] = FidColumn.concatenate([column, stored]).take(chosen)

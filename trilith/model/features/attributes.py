@@ -1,4 +1,9 @@
-"""Store the last known value of a feature per ID, such as an item's price, and fill it in when missing."""
+"""Store the last known value of a feature per ID, such as an item's price, and fill it in when missing.
+
+The ID that an attribute describes is its owner. A row's key is the owner's feature ID XOR a salt for the attribute. The
+row consists of 32-bit words: the time in ticks (0 if the row is empty), the low and high 24 bits of the value, and the
+sort key that orders events. keys.places[k, i] is the row of attribute k for example i, or -1 if it has none.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ if TYPE_CHECKING:
 _UNHASHED_SETTINGS = ("name", "slot", "table", "missing", "attribute_of", "pooling")
 # Arbitrary 48-bit patterns that give the two parts of an exact value their own rows.
 _EXACT_PART_SALTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
+# This is above every 48-bit value.
 _NOT_STORED = np.uint64(IDENTITY_MASK + 1)
 
 
@@ -134,7 +140,9 @@ class Attributes(AttributeEnricher):
 
             if examples.ticks is not None:  # in training, earlier slates of the batch count too
                 entries = SequenceEntries(examples.mask_to_store(~is_absent), bits.view(np.int64))
-                in_batch = latest_list_values(examples, places, entries, rows.copy(), updates, 1)
+                in_batch = latest_list_values(
+                    examples, places, entries, rows.copy(), updates, most=1
+                )
                 latest[in_batch.lengths > 0] = in_batch.fids
 
             filled = is_absent & (latest != _NOT_STORED)
@@ -158,7 +166,9 @@ class Attributes(AttributeEnricher):
             is_stored = examples.mask_to_store(~np.isnan(values))
             for bits in pack_exact_numbers(values, dense[:, self.numbers.index(feature.name)]):
                 entries = SequenceEntries(is_stored, bits.view(np.int64))
-                latest_list_values(examples, next(part_places), entries, rows.copy(), updates, 1)
+                latest_list_values(
+                    examples, next(part_places), entries, rows.copy(), updates, most=1
+                )
 
     def stored_exact_values(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
         """Return each example's stored exact value of a numeric feature, or NaN if none is stored.
@@ -167,6 +177,7 @@ class Attributes(AttributeEnricher):
         """
         fids, places = Examples(batch).keys(_exact_value_keys(feature))
         bits = _stored_bits(pull({self.table: fids})[self.table], places)
+        # `bits` is [3, n]: the model input, and the two parts of the exact value.
         present = bits != _NOT_STORED
         bits *= present
         inputs = np.where(
@@ -218,6 +229,7 @@ def _stored_bits(rows: F32, places: I64) -> U64:
     """Return the value in each of rows[places], or _NOT_STORED for an empty row or the index -1."""
     ticks, low, high = rows.view(np.uint32).T[:ENTRY].astype(np.uint64, order="C")
     bits = np.where(ticks, high << np.uint64(24) | low, _NOT_STORED)
+    # The index -1 selects the appended element.
     return np.concatenate([bits, [_NOT_STORED]]).take(places)
 
 
@@ -225,6 +237,7 @@ def attribute_times_us(feature: Feature, owners: U64, pull: Pull) -> I64:
     """Return the event times of some IDs' stored values of a single-valued attribute, or a negative number."""
     _, salt = attribute_owner_and_salt(feature)
     rows = pull({Attributes.table: owners ^ salt})[Attributes.table]
+    # Here, `low` and `high` are the two words of the sort key.
     ticks, *_, low, high = rows.view(np.uint32).astype(np.int64).T
     return times_of_sort_keys(ticks, low, high)
 

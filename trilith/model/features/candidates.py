@@ -1,4 +1,10 @@
-"""Score the candidate items of one request, computing shared features such as the user ID only once."""
+"""Score the candidate items of one request, computing shared features such as the user ID only once.
+
+A field is an ID feature. Its number is its index in the layout, and its position is its index in `order`. An entry
+holds one field's ID, or list of IDs, for one candidate or for all. With a shared user and three candidates, the entries
+are [user, item 0, item 1, item 2, brand 0, brand 1, brand 2]. A shared field's entry is thus at its position, and the n
+entries of any other field begin at shared + (position - shared) * n.
+"""
 
 from __future__ import annotations
 

@@ -300,6 +300,7 @@ class IdSequence(MultiValued):
         """Return each example's latest entries, latest first. Missing values count toward `last`."""
         del done
         fids, _, offsets = self._extract_values(rows)
+        # `leading` has the IDs that decide which entries stay: those of `aligned_with`, or else this feature's own.
         leading = fids
         gap = missing_fid(slot_prefix(self.name, self.slot))
         if self.leader:

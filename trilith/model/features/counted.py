@@ -62,6 +62,7 @@ def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> Non
     Another model may have logged other values, of which those that both models use are copied. The column
     with exactly these names takes precedence.
     """
+    # The exact match sorts last, so its values overwrite the others.
     for name in sorted(rows.names, key=lambda name: packed_statistic_names(name) == names):
         members = packed_statistic_names(name)
         if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(name):

@@ -1,4 +1,9 @@
-"""Read and append to per-ID lists of recent values, which store histories, attributes and vectors."""
+"""Read and append to per-ID lists of recent values, which store histories, attributes and vectors.
+
+Rows are typed as float32, but hold 32-bit words. An entry has ENTRY words (its time in ticks, and the low and high 24
+bits of its value) and a sort key of ORDER_WORDS words, which orders events. A time of 0 marks an empty entry. `rows`
+has the stored state. `updates` has the same shape, and collects only the batch's additions for the push.
+"""
 
 from __future__ import annotations
 

@@ -54,6 +54,7 @@ class Flattener:
                 lengths = column.lengths
 
                 # Each example's IDs move from their start in the column to their start in the flat array.
+                # Field f of example i starts at field_offsets[i * fields + f], and the last offset is the end.
                 flat_starts = flat.field_offsets[index : -1 : len(self._names)]
                 column_starts = lengths.cumsum() - lengths
                 shifts = (flat_starts - column_starts).repeat(lengths)
@@ -67,6 +68,7 @@ class Flattener:
     def _interleave(self, columns: PackedColumns) -> Flat:
         size = columns.size
         fields = len(columns)
+        # A packed column has the line 0 if it has one ID per example, and another line if it has lists.
         has_lists = self._has_lists or np.count_nonzero(columns.lines)
         if not has_lists:
             fids = np.empty(size * fields, np.uint64)

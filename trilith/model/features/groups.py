@@ -89,6 +89,7 @@ class FeatureGroups:
                 if isinstance(template, FidFeature):
                     prefixes = np.array([self._prefixes[name] for name in names], np.uint64)
                     ids = PackedColumns.from_long_column(template.extract(long, {}), names)
+                    # The template has slot 0, so add each feature's own slot to its IDs.
                     ids.fids |= prefixes.repeat(ids.id_counts())
                     results.ids.append(ids.select(_valid_names(names, long)))
                 elif isinstance(template, DenseFeature):
@@ -98,6 +99,7 @@ class FeatureGroups:
 
 def _valid_names(names: tuple[str, ...], long: InputRows) -> tuple[str, ...]:
     """Return the features whose part of a long column has no rejected row."""
+    # Each feature has long.size / len(names) consecutive rows.
     invalid = {names[row * len(names) // long.size] for row in long.rejections}
     return tuple(name for name in names if name not in invalid) if invalid else names
 
@@ -112,6 +114,7 @@ def _concatenate_by_type(
         if _can_concatenate(kind):
             by_type.setdefault(kind, []).append((name, column))
     for alike in by_type.values():
+        # A last group of fewer than _LEAST_COLUMNS columns is left to the caller.
         for begin in range(0, len(alike) - _LEAST_COLUMNS + 1, most):
             names, columns = zip(*alike[begin : begin + most], strict=True)
             try:

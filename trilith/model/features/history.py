@@ -180,6 +180,7 @@ class Histories(Enricher):
                 served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
                 both = FidColumn.concatenate([served, columns[feature.name]])
                 is_unlogged = null_mask(rows.column(feature.name, name))
+                # In `both`, example i has its served history at i, and the batch's own at batch.size + i.
                 chosen = np.arange(batch.size) + is_unlogged * batch.size
                 # The model that served this may have had a longer history.
                 columns[feature.name] = both.take(chosen, feature.last)
@@ -187,4 +188,5 @@ class Histories(Enricher):
 
 
 def _salt(history: History) -> np.uint64:
+    """Return the bits that are XORed into a user's ID, so that each item slot has its own history row."""
     return np.uint64(history.slot * _PATTERN & IDENTITY_MASK)

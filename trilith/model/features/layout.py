@@ -30,7 +30,11 @@ LEAST_WEIGHT_SUM = 1e-30
 
 @dataclass(frozen=True, slots=True)
 class FidField:
-    """A categorical model input. `pooling` says how several IDs are combined, and is None for a single ID."""
+    """A categorical model input. `pooling` says how several IDs are combined, and is None for a single ID.
+
+    target: For a history or sequence, the item feature whose IDs it holds.
+    longest: The maximum number of IDs in a list, or None if there is no limit.
+    """
 
     name: str
     slot: int

@@ -233,6 +233,8 @@ class Numeric(DenseFeature):
         numbers = self.numbers(rows)
 
         # Subtracting a mean uncovers later digits. A plain input is rounded by its conversion to float32.
+        # So the raw values are rounded to float32 only if they have a transform or scale, and no mean. Their 32-bit and
+        # 64-bit forms then give the same input.
         if not self.mean and (self.transform != "none" or self.scale):
             numbers = replace(numbers, values=rows.missing.round(numbers.values))
         if self.date_format is not None and numbers.unreadable is not None:

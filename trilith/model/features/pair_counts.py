@@ -221,10 +221,12 @@ class PairCounts(CountingEnricher):
         batch = examples.batch
         out = examples.writable_dense()
         is_training = examples.ticks is not None
+        # The kernel fills in only the inputs that are NaN, and scratch memory is uninitialized.
         if examples.is_scratch:
             self.dense_input_slice(out).fill(np.nan)
 
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
+        # Serving passes no amounts, so it only reads.
         amounts = self._increments(examples) if is_training else rows[:0]
         added = np.zeros_like(rows)
         read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first, self.prior)
@@ -243,6 +245,8 @@ class PairCounts(CountingEnricher):
             views = True if examples.awaits_labels else views
             labels = np.where(views, labels, labels - pending)
 
+        # A row is [examples, weight of label 0, positives of label 0, weight of label 1, ...]. A view adds to the
+        # examples and weights. A later action adds to the positives, because its view was already counted.
         amounts = np.zeros((batch.size, self.width), np.float32)
         amounts[:, 1::2] = weights * (views & ~np.isnan(labels))
         amounts[:, 2::2] = weights * np.nan_to_num(labels)

@@ -52,6 +52,7 @@ class InferredSlates:
     def starts(self, keys: U64, places: I64, times_us: I64) -> I64:
         """Return the stream position at which each row's slate starts. `keys` are those of `column`."""
         keys = np.zeros_like(keys) if self.is_time else keys
+        # A stable sort puts each row directly after the previous row with its key.
         order = np.argsort(keys, kind="stable")
 
         is_new = np.ones(len(keys), np.bool_)
@@ -61,6 +62,7 @@ class InferredSlates:
             is_new[1:] |= np.abs(np.diff(times_us[order])) > self.gap_us
 
         starts = np.empty_like(places)
+        # In sorted order, cumsum(is_new) - 1 numbers the slates. It indexes the positions of their first rows.
         starts[order] = places[order[is_new]][np.cumsum(is_new) - 1]
         return starts
 
@@ -71,6 +73,8 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingSt
     A row without such a value gets a key that is unique within these rows.
     """
     keys = np.arange(columns.num_rows, dtype=np.uint64) | _ALONE
+    # Earlier columns overwrite later ones. The column's index, above the 48 bits of the ID, keeps equal values of
+    # different columns apart.
     for slot, name in reversed(list(enumerate(names))):
         if name in columns.schema.names:
             ids = column_fids(np.uint64(0), to_identifiers(columns.column(name))[0], missing)
@@ -102,6 +106,7 @@ def slate_starts(keys: U64, places: I64) -> I64:
     is_new[1:] = has_other_key | is_out_of_reach
 
     starts = np.empty(len(order), np.int64)
+    # In sorted order, cumsum(is_new) - 1 numbers the slates. It indexes the positions of their first rows.
     starts[order] = places[first[is_new]][np.cumsum(is_new) - 1]
     return np.repeat(starts, ends - begins)
 

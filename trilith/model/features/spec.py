@@ -1,4 +1,12 @@
-"""The feature specification, which turns raw columns into model inputs in training and serving."""
+"""The feature specification, which turns raw columns into model inputs in training and serving.
+
+Extraction reads each feature from one of three inputs:
+per_row: The n records, or the n candidates of a request.
+once: The single row that all of them share, if there is one. Its results are repeated n times.
+held: In inference, one row for each feature that has a fixed value (`in_requests`).
+
+Similar features are first extracted together, into `grouped`. The rest are extracted one at a time.
+"""
 
 from __future__ import annotations
 
@@ -209,6 +217,8 @@ class FeatureSpec:
             if enricher.served_column_names
             for logged_feature in enricher.features
         )
+        # `logged` has the histories and attributes. The test passes if there are none, or if all are attributes and the
+        # job has selection rules.
         is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
         return not self.averaged_columns and (self.is_tallied or is_safe)
 
@@ -455,6 +465,7 @@ class FeatureSpec:
             else:
                 for name in feature.columns:
                     if once is not None and name in once:  # a parallel list, which will be repeated
+                        # Estimate its IDs, at 8 bytes each, before the copies are allocated.
                         budget.count_ids(feature.name, once.column(name, name).nbytes // 8 * size)
                 done[feature.name] = column = feature.extract(per_row, done)
                 budget.count_ids(feature.name, len(column.fids))

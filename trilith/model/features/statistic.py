@@ -63,6 +63,9 @@ class Statistic(DenseFeature):
     """A model input computed from the stream, such as an item's click rate over the last hour.
 
     `outcome` is VIEW, a label or an averaged column. A record column with the statistic's name overrides it.
+
+    `window_s` is 0 if the measure has no window. `context` selects the plain value (""), its lead or rank among the
+    items of the slate, or the size of the slate.
     """
 
     kind = "statistic"

@@ -2,6 +2,15 @@
 
 A training example gets the statistics from just before its slate was shown. Serving reads the same
 counters (ps.state.counters) with the same kernels, but does not update them.
+
+A tick is TICK_S seconds of event time. Ticks count from 1, because 0 means never. Examples.ticks is None in serving.
+
+places[k, i] is the index of the counter row for key k of example i, or -1 if it has none. Key 0 is the global row,
+which counts all examples. The keys of IDs and pairs follow. The last key may be (the user's last item, the shown item),
+whose rows need a second pull, because the last item is stored in the user's row.
+
+The kernels work in two steps. They first write each distinct _CounterRead to a row of `measured`. They then derive each
+statistic from one of those rows, as its plain value or by comparing the items of a slate.
 """
 
 from __future__ import annotations
@@ -223,6 +232,7 @@ class Statistics(CountingEnricher):
 
         if examples.ticks is None:
             return None
+        # Advance the event clock to the start of the newest tick that was counted.
         newest = int(updates.view(np.uint32)[:, LAST].max())
         return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US)
 
@@ -241,10 +251,12 @@ class Statistics(CountingEnricher):
         # Rows have an odd number of cache lines. Otherwise, an example's values would compete for one cache set.
         cache_lines = ((n + _FLOATS_PER_CACHE_LINE - 1) // _FLOATS_PER_CACHE_LINE) | 1
         measured = np.empty((len(measures), _FLOATS_PER_CACHE_LINE * cache_lines), np.float32)
+        # `ordered` and `outcomes` are scratch memory for the kernels.
         ordered = np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
         settings = self.rule.layout, self.rule.window_ticks, measures, outcomes, measured
 
+        # Without slates, the batch is one request. A small one takes both steps in a single kernel call.
         is_small = examples.slates is None and examples.dense.size <= BRIEF
         in_place = examples.slates is None and examples.is_scratch
         out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
@@ -354,6 +366,7 @@ class Statistics(CountingEnricher):
 
     @cached_property
     def _slate_comparison_array(self) -> I64:
+        """For each statistic, its row in `measured` and the code of its context, as int64[statistics, 2]."""
         index_of = {read: index for index, read in enumerate(self._distinct_counter_reads)}
         pairs = [
             (index_of[self._counter_read_spec(statistic)], _CONTEXTS[statistic.context])

@@ -156,6 +156,7 @@ def _unwrap_batches(column: Column) -> ListColumn:
     vectors = as_lists(take_rows(batches.values, np.where(counts == 1, batches.offsets[:-1], -1)))
 
     lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
+    # The index -1 gives null. It remains only for the single entry of each larger batch.
     places = np.full(lengths.sum(), -1)
     places[np.repeat(counts == 1, lengths)] = np.arange(len(vectors.values))
     return ListColumn(np.append(0, lengths.cumsum()), take_rows(vectors.values, places))
@@ -408,7 +409,10 @@ class StoredVectors(AttributeEnricher):
         for feature, vectors, places in zip(self.features, views, keys.places, strict=True):
             vectors[examples.batch.cleared_mask(feature.name)] = 0
             lacks = np.isnan(vectors[:, 0])
+            # A row holds its time, the vector, and a sort key.
             values = slice(1, 1 + vectors.shape[1])
+            # An example's `source` is 0 for its stored row, i + 1 for example i of this batch, or -1 for no value. The
+            # rows `new` get the vectors of the examples `written`.
             source, new, written = locate_latest_values(examples, places, ~lacks, rows, updates)
 
             from_row = lacks & (source == 0)

@@ -197,6 +197,7 @@ class HeadLabels(Target):
             if conditions:
                 is_unmet = labels[:, conditions[0]] != 1
                 drop_unmet_labels(rows, self.loss.heads[index], labels[:, index], is_unmet)
+            # A missing label, or an invalid one whose condition is not met (NaN by now), does not reject its row.
             for row, rejection in view.rejections.items():
                 if rejection.is_missing or np.isnan(labels[row, index]):
                     labels[row, index] = np.nan

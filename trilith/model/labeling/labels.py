@@ -174,6 +174,8 @@ class LabelSpec(Target):
             numbers = rows.numeric_column(_FEATURE, column)
             rows.reject(numbers.missing_mask, _FEATURE, column, MISSING)
 
+            # With 0/1 or -1/1, this marks the other one's negative value. With any other encoding, it marks all bad
+            # values. They are rejected only if the column's encoding is known.
             in_other_encoding = bad & (
                 np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD)
             )

@@ -143,12 +143,14 @@ def neutralize_outliers(
         seen = stored[:, SEEN].sum()
         stats = dense.get(loss.variable)
         if stats is not None and _stats_include_outlier(stats, seen, old, low, high):
+            # With several labels, the statistics restart from 0. With one, they restart from the clipped extremes.
             restart = np.zeros((2, stats.size), np.float32)  # the values, and the optimizer's state
             if not label:
                 restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
             updates[loss.variable + WITH_STATE] = restart
 
         batch = replace(batch, labels=labels)
+        # With several labels, NaN skips only this one. With a single label, the example gets the weight 0.
         values.clip(low, high, out=values)
         if label:
             values[is_gross] = np.nan
@@ -211,6 +213,7 @@ def _label_stats(loss: Loss, extremes: F32, count: float) -> F32:
 
 
 def _stored_extremes(row: F32) -> F32:
+    # Once more labels were seen than the row holds, the slice stops at the row's end.
     return row[_KEPT : _KEPT + int(row[SEEN])]
 
 

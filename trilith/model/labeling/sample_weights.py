@@ -1,4 +1,8 @@
-"""Sample weights, read from a column, told apart from counts, and scaled to a stable unit (docs/design/models.md#weights)."""
+"""Sample weights, read from a column, told apart from counts, and scaled to a stable unit (docs/design/models.md#weights).
+
+In an aggregated log, a row's weight counts the events that had its features and label. A cell is a set of rows with
+equal features. A class is the negatives (0) or the positives (1), and a weight's level is the nearest power of two.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +90,10 @@ class WeightSpec:
     )
 
     def example_counts(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
-        """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
+        """Return the number of examples that each row stands for, or None for relative weights, and any warning.
+
+        is_block: Whether the batch is a whole block of a partition, as worker.stream.counts reads it.
+        """
         weights = np.asarray(batch.weights, np.float64)
         if self.counts is not None:
             return (weights if self.counts and batch.size else None), None
@@ -136,6 +143,7 @@ class WeightSpec:
 def _has_few_values(labels: F64, weights: F64) -> bool:
     """Return whether the weights have so few distinct values that they are class weights or sampling rates."""
     signs = np.where(labels == 0, -1, 1)
+    # The signs keep the weights of the two classes apart. Each class may have one value for free.
     extra_values = len(np.unique(weights * signs)) - len(np.unique(signs))
     return bool(extra_values < np.clip(len(weights) // _ROWS_PER_VALUE, 1, _ENOUGH_VALUES))
 
@@ -245,5 +253,7 @@ def _training_unit(counts: F64, common: F64) -> float:
     typical = (counts * levels**2).sum(axis=1) / np.maximum(mass, _LEVELS[-1])
 
     # A class's error is the other class's share of the mass, so the formula reduces to this mean.
+    # With the masses m = sum(w) and the typical weights t = sum(w²) / m, it is (t0 m0 m1² + t1 m1 m0²) / (m0 m1² + m1
+    # m0²) = (t0 m1 + t1 m0) / (m0 + m1).
     unit = typical @ mass[::-1] / mass.sum() if mass.all() else typical.max()
     return float(2 ** np.rint(np.log2(max(unit, typical.max() / _HEAVIEST))))

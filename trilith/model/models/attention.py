@@ -23,7 +23,12 @@ if TYPE_CHECKING:
 
 
 class AttentionPooling:
-    """A layer that pools a history's embeddings with attention. Before training, it computes their mean."""
+    """A layer that pools a history's embeddings with attention. Before training, it computes their mean.
+
+    For a history of k items and a candidate with the embedding q, the item h at position p gets the share
+    1 / k + relu(h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + places[p]) @ out.
+    The result is the sum of share * h. `out` starts at zero, and later positions share the last row of `places`.
+    """
 
     def __init__(self, field: FidField, width: int, lead: int) -> None:
         """Create the layer for table rows of `width` floats, in which the embedding starts at index `lead`."""

@@ -102,6 +102,8 @@ class CrossNet:
         dz = self._scratch.matrix(f"{self._name}.dz", *x0.shape)
         dx = self._scratch.matrix(f"{self._name}.through", *x0.shape)
 
+        # With z = x_i @ W_i + b_i, the kernel adds dout * z to dx0 and sets dz = dout * x0. The gradient of x_i is then
+        # dout (the residual path) plus dx (the path through z). Scratch matrices keep their forward values by name.
         for i in reversed(range(self._layers)):
             x = self._inputs[i]
             dbias = np.empty(self._width, np.float32)

@@ -84,6 +84,8 @@ class DeepFm:
 
     def forward_with_dense_part(self, inputs: Inputs) -> LayeredOutputs:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
+        # A field whose IDs repeat may be left out of x (column -1). SharedProduct then adds its part of the first
+        # layer, and of the embedding gradients.
         columns = self._product.assign_columns(inputs)
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
         sums = self._embedding.forward_pairs(inputs, logits, x, columns)
@@ -102,6 +104,7 @@ class DeepFm:
         embedding_width = (len(self._layout.fields) - shared) * dim
         logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
 
+        # The first `shared` fields are equal for all candidates, so their embeddings are stored once, outside x.
         shared_inputs = self._scratch.matrix("shared", 1, shared * dim).reshape(-1)
         x = self._packed.input_buffer(n, embedding_width + self._layout.dense_width)
         self._embedding.add_candidate_logits(candidates, logits, shared_inputs, x)
@@ -122,6 +125,7 @@ class DeepFm:
         if rows is None:
             if len(self._input_mappings) >= _MOST_ORDERS:
                 self._input_mappings.clear()
+            # Field f has the weight rows f * dim to (f + 1) * dim - 1, and the rows of the numbers follow all fields.
             vectors = (order[:, None] * self._dim + np.arange(self._dim)).reshape(-1)
             numbers = len(vectors) + np.arange(self._layout.dense_width)
             rows = self._input_mappings[key] = self._packed.weight_rows(

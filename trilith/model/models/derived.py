@@ -2,6 +2,9 @@
 
 The wrapped model sees a derived field as an ordinary single-ID field in a separate table. Models therefore
 need no code for attention or projections (docs/design/models.md#layers).
+
+In a batch of n examples, row f * n + i of such a table holds derived field f of example i. Like any row, it has `lead`
+linear weights before its embedding. They are always zero.
 """
 
 from __future__ import annotations
@@ -216,6 +219,8 @@ class DerivedLayers(DerivedModel):
 
     def backward_layers(self, dlogits: F32) -> Gradients:
         inputs, (derived_sum, partners) = self._saved_pairs.take()
+        # The derivative of `pairs` by a plain embedding is the sum of the derived ones. For a derived embedding, it is
+        # the sum of all other embeddings (`partners`, [derived fields, n, dim]).
         errors = dlogits[:, None]
         rows = self._plain.backward(
             inputs, np.zeros_like(dlogits), errors * derived_sum, self._gradient_columns

@@ -146,7 +146,7 @@ class Embedding:
     ) -> dict[str, F32]:
         """Return the row gradients by table, as new float32[u, row_width] arrays.
 
-        dlinear: float32[n]. dx: float32[n, >= width], the gradient of the embeddings, multiplied by `scale`.
+        dlinear: float32[n]. dx: float32[n, >= width], such that `scale` * dx is the gradient of the embeddings.
         columns: int64[fields], each field's offset in dx, or -1 if dx omits it. The default is layout order.
         """
         grads = {

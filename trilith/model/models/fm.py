@@ -41,6 +41,7 @@ class FactorisationMachine:
         self._embedding = PairEmbedding(layout, dim)
         # Only pooled embeddings must be saved for the backward pass.
         pooled = np.array([field.pooling is not None for field in layout.fields], np.bool_)
+        # They lie side by side in x. The column -1 leaves a field out.
         self._columns = np.where(pooled, (np.cumsum(pooled) - 1) * dim, -1)
         self._width = int(np.count_nonzero(pooled)) * dim
         self._scratch = Scratch()

@@ -49,6 +49,9 @@ class MatrixProduct:
         products.forward(x, weight, out)
 
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: LayerProducts) -> F32:
+        # A unit that ReLU turned off has a zero in `dout`, so a sample estimates the share of active units. The sparse
+        # kernel needs whole tiles of WIDE inputs. products.cost lowers the limit if dense products are faster than
+        # float32.
         if len(x) >= _LEAST_EXAMPLES and x.shape[1] % WIDE == 0:
             sample = dout[:: len(x) // _SAMPLED_EXAMPLES]
             if np.count_nonzero(sample != 0) <= _MOST_ACTIVE * products.cost * sample.size:

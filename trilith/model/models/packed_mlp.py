@@ -44,10 +44,16 @@ class PackedMlp:
 
     def weight_rows(self, order: I64) -> I64:
         """Return the first layer's weight row for each input, given the order in which the inputs are passed."""
+        # The appended 0, 1, 2, ... serves the later layers, whose inputs are in their natural order.
         return np.concatenate([order, np.arange(self._widest)])
 
     def add(self, shared: F32, x: F32, lines: I64, dense: Mapping[str, F32], logits: F32) -> None:
-        """Run the MLP on the shared and per-candidate inputs, and add its output to `logits` (float32[n])."""
+        """Run the MLP on the shared and per-candidate inputs, and add its output to `logits` (float32[n]).
+
+        shared: The inputs that all candidates have in common.
+        x: The other inputs, in a buffer from input_buffer().
+        lines: The result of weight_rows(), for the shared inputs followed by the others.
+        """
         variables = [dense[name] for name in self._names]
         # Dense variables are replaced, never modified in place.
         is_packed = len(self._variables) == len(variables) and all(
@@ -85,6 +91,8 @@ class PackedMlp:
 
         packed = self._packed
         offset = 0
+        # The variables are [weight 0, bias 0, weight 1, bias 1, ..., out]. A panel has PANEL adjacent columns of a
+        # weight matrix, so weight[i, j] goes to panels[j // PANEL, i, j % PANEL].
         weights = variables[:-1:2]
         biases = variables[1::2]
         for (depth, width), weight, bias in zip(shapes, weights, biases, strict=True):

@@ -1,4 +1,8 @@
-"""The embedding layer of a factorization machine, which computes its linear and pairwise terms."""
+"""The embedding layer of a factorization machine, which computes its linear and pairwise terms.
+
+The sum of <v_f, v_g> over all pairs of fields equals (|sum of v|² - sum of |v|²) / 2. The gathering kernels add each
+field's weight minus |v|² / 2 to the logit, and sum the embeddings. add_squares() then adds |sum of v|² / 2.
+"""
 
 from __future__ import annotations
 
@@ -90,8 +94,8 @@ class PairEmbedding(Embedding):
     ) -> dict[str, F32]:
         """Backpropagate through forward_pairs(), and return the row gradients (float32[u, 1 + dim]) by table.
 
-        sums: The result of forward_pairs(), overwritten. dx: float32[n, D], the gradient of x, multiplied by
-            `scale`. Its multi-valued columns are overwritten.
+        sums: The result of forward_pairs(), overwritten. dx: float32[n, D], such that `scale` * dx is the
+            gradient of x. Its multi-valued columns are overwritten.
         """
         dim = self._dim
         flat = x.reshape(-1)
@@ -124,6 +128,8 @@ class PairEmbedding(Embedding):
                 out,
             )
 
+        # Add the pairwise gradient of each pooled embedding to dx. It is divided by `scale`, because _scatter_lists()
+        # multiplies all of dx by `scale`.
         for group in self._pooled_fields.values():
             pooled_gradient(
                 dlogits, scaled_sums, flat, columns[group.positions], dim, inverse_scale, flat_dx

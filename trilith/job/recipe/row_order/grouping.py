@@ -85,6 +85,7 @@ def find_grouping(inputs: RecipeInputs, features: FeatureSpec) -> Grouping:
         # A log in time order is grouped by numbers and by IDs with few values, such as the hour.
         if name in label_columns or len(np.unique(ids)) >= FEWEST_VALUES:
             has_grouped_ties |= has_large_ties and _is_grouped(ids, ties[rows])
+            # Zeros make the whole sample one tie.
             is_grouped |= _is_grouped(ids, zeros[rows])
     return Grouping(has_grouped_ties, is_grouped)
 
@@ -136,7 +137,11 @@ def _has_one_time(times: pa.Array[Any]) -> bool:
 
 
 def _is_grouped(ids: U64, ties: I64) -> bool:
-    """Return whether values recur within a tie, but hardly ever after another value."""
+    """Return whether values recur within a tie, but hardly ever after another value.
+
+    Sorting each tie by ID gives the fewest possible changes between neighbors, so grouped IDs change about that often.
+    For example, b b a a changes once, as a a b b does, but a b a b changes three times.
+    """
     is_tied = np.diff(ties) == 0
     changes = np.count_nonzero(np.diff(ids)[is_tied])
     changes_if_sorted = np.count_nonzero(np.diff(ids[np.lexsort((ids, ties))])[is_tied])

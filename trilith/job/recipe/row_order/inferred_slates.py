@@ -2,6 +2,9 @@
 
 A rule joins nearby records that share the value of one column. The best rule joins the most records beyond chance.
 An array of `slates` gives, for each record, the index of the first record of its slate.
+
+A rule's `reach` limits how many records apart it looks. The share that it joins by chance is measured by applying it to
+a random permutation of the column.
 """
 
 from __future__ import annotations
@@ -132,6 +135,7 @@ def _slates_by_column(sample: _Sample) -> InferredSlates | None:
     ]
 
     best = None
+    # A share of n independent records has a standard error of at most 0.5 / sqrt(n). The margin is four times that.
     sampling_margin = 2 / len(places) ** 0.5
     share_to_beat = _LEAST_SHARE + sampling_margin
     for name, reach in product(names, _REACHES):
@@ -171,6 +175,7 @@ def _slates_by_time(column: str, times_us: I64, labels: U64) -> InferredSlates |
     is_pause = gaps_us > gap_us
 
     agrees = labels[1:] == labels[:-1]
+    # This is the standard error of the covariance if agreement and pauses are independent.
     standard_error = agrees.std() * is_pause.std() / len(agrees) ** 0.5
     is_evident = abs(np.cov(agrees, is_pause)[0, 1]) > _EVIDENCE_Z * standard_error
     if is_evident and typical_size(np.cumsum(is_pause)) <= LARGEST_SLATE:
@@ -197,6 +202,7 @@ def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
     if within < between / _SHARED_LABEL_RATIO:
         # In a table that is sorted by label, different groups also agree far more often than by chance. A value
         # that recurs in several groups is then an ordinary feature, whereas a value with one group reveals its label.
+        # `by_chance` is the probability that two random records have different labels.
         by_chance = 1 - np.square(counts / len(labels)).sum()
         is_sorted = between <= by_chance / 2
         values_recur = len(np.unique(slates)) >= 2 * len(np.unique(ids))
@@ -217,4 +223,6 @@ def _label_agreement(slates: I64, labels: U64) -> float:
 
     # (sum of r)^2 - (sum of r^2) is the sum of r_i * r_j over a slate's pairs of different records.
     covariances = (sums**2 - squares) / np.maximum(sizes, 1)
+    # With independent labels, each slate's term has a mean of about 0, so the norm estimates the standard deviation of
+    # their sum.
     return float(covariances.sum() / (np.linalg.norm(covariances) or 1))
