@@ -144,7 +144,8 @@ def neutralize_outliers(
         stats = dense.get(loss.variable)
         if stats is not None and _stats_include_outlier(stats, seen, old, low, high):
             # With several labels, the statistics restart from 0. With one, they restart from the clipped extremes.
-            restart = np.zeros((2, stats.size), np.float32)  # the values, and the optimizer's state
+            # A shard applies a WITH_STATE update as row 0 + row 1 * the old values, so zeros in row 1 discard those.
+            restart = np.zeros((2, stats.size), np.float32)
             if not label:
                 restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
             updates[loss.variable + WITH_STATE] = restart
