@@ -110,6 +110,7 @@ def describe_recommender(plan: ModelSpec) -> str:
     if NEIGHBORS not in sizes:
         return ""
 
+    # An item has two lists of neighbors: the items that users had after it, and before it.
     item = (
         2 * sizes[NEIGHBORS]
         + sizes[ITEMS]
@@ -168,6 +169,7 @@ def summarize_dense_vars(plan: ModelSpec) -> list[DenseFacts]:
         )
         for shard in plan.shards
         for variable in shard.dense
+        # A sliced variable is on several shards, so list only its first slice.
         if variable.held is None or variable.held.shard == 0
     ]
 

@@ -191,6 +191,7 @@ def source_columns(examples: ExampleSpec, train: TrainingSettings) -> tuple[str,
 def redistribute_shards(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
     """Return a model's shard specs, redistributed over another number of shards. Raises SpecError."""
     dense = tuple({variable.name: variable for spec in specs for variable in spec.dense}.values())
+    # A capacity applies to one shard. Divide the total among the new shards, rounding up.
     tables = tuple(
         table
         if table.capacity_rows is None

@@ -65,6 +65,7 @@ class SchemaShape:
 
     members: dict[str, SchemaShape] = field(default_factory=dict)
     is_open: bool = False
+    # Further shapes that the same value may have. A column is allowed if any of them has it.
     others: Sequence[SchemaShape] = ()
 
     def has_column(self, name: str) -> bool:

@@ -44,6 +44,7 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
     if partitioner == "crc32":
         hashes[:-1] = [zlib.crc32(key) for key in keys]
     else:
+        # Keys of one length are hashed together, as a matrix. The mask clears the sign bit, as Kafka does.
         by_length: dict[int, list[int]] = {}
         for number, key in enumerate(keys):
             by_length.setdefault(len(key), []).append(number)

@@ -2,6 +2,10 @@
 
 Numbering starts at the first message that was read. Each Arrow message reserves ROWS_A_MESSAGE numbers.
 Unused numbers, and Kafka offsets without a message, are skipped.
+
+Row r of the message at Kafka offset k has the number (k - first) * stride + r, where `first` is the Kafka offset at
+which numbering starts. With first = 100 and stride = 4,096, row 5 of message 102 is record 8,197. The spans and
+offsets of chunks are record numbers, not Kafka offsets.
 """
 
 from __future__ import annotations
@@ -126,6 +130,7 @@ class _ObjectPayload:
                     good = np.isin(offsets, chunk.offsets)
                     kept = [message for message, is_good in zip(part, good, strict=True) if is_good]
                 chunk = replace(chunk, columns=with_metadata(chunk.columns, self._meta, kept))
+            # The span has end - start numbers. Those without a message in `part` are tombstones or gaps.
             yield replace(chunk, skipped=chunk.skipped + end - start - len(part))
             begin = end
 
@@ -167,6 +172,7 @@ class _ArrowPayload:
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
+        # The pending chunk covers the record numbers [start, begin), and these lists hold its contents.
         held: list[pa.RecordBatch] = []
         offsets: list[I64] = []
         rejected: list[RejectedRecord] = []
@@ -180,6 +186,7 @@ class _ArrowPayload:
 
         for message in messages:
             message_begin = (_OFFSET(message) - first) * self.stride
+            # Kafka offsets are missing before this message. End the pending chunk, and cover the gap.
             if message_begin > begin:
                 if start < begin:
                     yield build_chunk()

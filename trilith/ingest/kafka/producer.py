@@ -127,6 +127,11 @@ class TopicProducer:
         return self._partitions
 
     def _send(self, messages: Sequence[_Message]) -> None:
+        """Send messages and wait for their delivery. Raises SinkError unless all failures are due to bad records.
+
+        A rejected message is retried alone and then in halves, until the single bad records are found and added to
+        `_rejections`. Only Arrow messages hold several records.
+        """
         failures = list[tuple[_Message, Any]]()
         for message in messages:
             try:

@@ -128,6 +128,10 @@ class ProtobufDecoder:
         return file
 
     def _message_reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
+        """Build and cache the parser and converter of a message type.
+
+        index: The path to the type. For example, (1, 0) is the first type nested in the file's second type.
+        """
         names = [self._file.package]
         types = self._file.message_type
         for place in index:
@@ -166,6 +170,7 @@ class ProtobufDecoder:
         return convert
 
     def _field_converter(self, field: Any) -> Convert | None:
+        """Return the converter of a whole field, which may be a list or map, or None if it needs no conversion."""
         if _is_map(field):
             convert_value = (
                 self._value_converter(field.message_type.fields_by_name["value"])
@@ -187,6 +192,7 @@ class ProtobufDecoder:
         return lambda items, budget, depth: [step(item, budget, depth) for item in items]
 
     def _value_converter(self, field: Any) -> Convert | None:
+        """Return the converter of one element of a field, or None if it needs no conversion."""
         if field.enum_type is not None:
             # If a number has two names, the first wins. An unknown number stays a number.
             names = {

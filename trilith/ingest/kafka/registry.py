@@ -144,6 +144,8 @@ class RegistryClient:
     def _fetch_references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
         """Fetch the texts of all schemas that a schema references, directly or indirectly, by name."""
         texts: dict[str, str] = {}
+        # Each reference is queued with the context of the schema that names it, which applies unless its subject
+        # has a context of its own. The loop appends indirect references to this list.
         waiting = [(reference, context) for reference in schema.references]
         for reference, parent in waiting:
             if reference.name in texts:

@@ -60,8 +60,9 @@ class SchemaPayload:
         most_bytes: int,
         counted_us: str | None,
     ) -> None:
-        """Create the converter. Messages larger than `most_bytes` are rejected. KafkaSettings explains
-        `counted_us`.
+        """Create the converter. Messages larger than `most_bytes` are rejected.
+
+        counted_us: The column, if any, whose timestamps are converted to microseconds since the Unix epoch.
         """
         payload_columns, self._meta = split_metadata(columns)
         self.columns = (*(payload_columns or ()), *self._meta)
@@ -94,7 +95,10 @@ class SchemaPayload:
     def _decode_chunk(
         self, partition: str, first: int, messages: Sequence[Any]
     ) -> tuple[EventChunk | None, int]:
-        """Decode the leading messages into a chunk. Return it and the number of messages consumed."""
+        """Decode the leading messages into a chunk. Return it and the number of messages consumed.
+
+        The result is (None, 0) if the first message's schema is still being fetched.
+        """
         records = []
         offsets = []
         rejected = []
@@ -112,6 +116,8 @@ class SchemaPayload:
                 except UndecodableError as error:
                     decoded = UnusableMessage(str(error))
                 except (_NotYetError, RegistryError) as error:
+                    # Return the messages decoded so far. The next call starts at this message, and raises the
+                    # registry's error if it persists.
                     if count or isinstance(error, _NotYetError):
                         break
                     raise
@@ -159,6 +165,7 @@ class SchemaPayload:
         header = dict(headers).get(_HEADER) if headers else None
         head = value if header is None else header
         end = _ID_ENDS.get(head[:1], 0)
+        # Without a complete schema ID (`end` is 0 for an unknown first byte), only plain JSON is accepted.
         if not 0 < end <= len(head):
             if header is not None or not value.lstrip().startswith(b"{"):
                 raise UndecodableError(_NO_ID)

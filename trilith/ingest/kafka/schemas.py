@@ -119,7 +119,8 @@ class SchemaCache:
         requested_us = self._unknown_us.get(schema_id)
         now_us = self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
-            # The message's timestamp is unusable, so require a recent response.
+            # The message's timestamp is unusable, so require a recent response. With this value, the test
+            # below accepts a request that was sent in the last _SETTLED_US.
             written_us = now_us - 2 * _SETTLED_US
         return requested_us is not None and requested_us >= written_us + _SETTLED_US
 

@@ -160,6 +160,7 @@ class SharedTopic(KafkaTopicSource):
             return None
 
         for report in reports:
+            # Any committed offset is a report. Kafka returns a negative offset if none was committed.
             if report.offset >= 0:
                 self._switch_to_all_partitions(
                     f"a joiner found a misplaced record in partition {report.partition}"

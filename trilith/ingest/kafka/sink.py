@@ -116,6 +116,7 @@ class KafkaSink:
 
     @property
     def last_sequence(self) -> int:
+        """The number of the last complete append. A partial append does not count, so it is sent again."""
         newest = self._newest
         return newest.sequence if len(newest.places) == newest.count else newest.sequence - 1
 
@@ -299,6 +300,8 @@ class KafkaSink:
                 codes.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
                 codes.CLUSTER_AUTHORIZATION_FAILED,
             }
+            # Fall back to plain writes only if this sink has never used transactions, and they are unavailable or
+            # the user has turned idempotence off.
             if self._has_transactions or not (is_timeout or is_rejected or self._allows_duplicates):
                 raise self._reset_after_failure(error.str()) from failure
 
@@ -348,7 +351,12 @@ class KafkaSink:
         logger.warning("%s is written with transactions from now on", self._partition_label)
 
     def _recover_last_append(self) -> _Append:
-        """Find this producer's last append by scanning the partition backward from its end."""
+        """Find this producer's last append by scanning the partition backward from its end.
+
+        The scan keeps the highest sequence number seen (0 before the first), with its record count and the indices
+        found. It stops once that append is complete, or an earlier append appears, before which no more of its
+        records can lie.
+        """
         reader = self._make_consumer("read_committed")
         self.topic_partitions = len(self._call_broker(reader.partitions))
         if self._partition >= self.topic_partitions:

@@ -2,6 +2,10 @@
 
 Offsets are stored with the model in the shards, not at the broker, because a consumer group would not know
 which records a restored model has seen.
+
+`begin` and the spans of chunks count records from the partition's first offset, and each message reserves `stride`
+record numbers (see payload.py). `first`, `offset` and `oldest` are Kafka offsets. An idle marker is a chunk without
+records. It is silent if the source cannot confirm that it has reached the partition's end.
 """
 
 from __future__ import annotations
@@ -129,6 +133,7 @@ class KafkaTopicSource(Source):
         return []
 
     def keep_starts(self, names: Collection[str]) -> None:
+        """Adopt the first offsets in saved partition names of this topic. Its other partitions then start at 0."""
         topic = self._topic.topic
         if any(name.rpartition("/")[0] == topic for name in names):
             self._names = {number: f"{topic}/{number}" for number in self._names}
@@ -243,6 +248,7 @@ class KafkaTopicSource(Source):
                         raise SourceError(partition, begin, error.reason) from None
                     self._schemas.log_registry_wait()
 
+                # Keep the messages that still wait for a schema. With a registry, the stride is 1.
                 messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
                 if not messages:
                     return
@@ -355,6 +361,7 @@ class KafkaTopicSource(Source):
                 f"the next {lost:,} messages were deleted before they were read; increase the topic's "
                 f"retention, or set {self._view.section}.{SKIP_DELETED} message",
             )
+        # Do not warn about deleted messages that the model has already trained on.
         lost = min(lost, oldest - first - self._trained.get(partition, 0) // self._payload.stride)
         if lost > 0:
             logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
@@ -418,6 +425,7 @@ class KafkaTopicSource(Source):
         return numbers
 
     def _offset_bounds(self, number: int) -> tuple[int, int]:
+        """Return the Kafka offset of a partition's oldest message, and the offset after its newest."""
         try:
             return self._consumer.offset_range(number, _CALL_TIMEOUT_S)
         except import_kafka().KafkaException as error:

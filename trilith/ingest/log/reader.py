@@ -1,4 +1,9 @@
-"""Reading a log from any process, with or without an active writer. Only durable records are visible."""
+"""Reading a log from any process, with or without an active writer. Only durable records are visible.
+
+An offset counts records in the log, and a position counts bytes in a segment file. A segment is identified by its
+first offset. A Watermark holds the newest `segment`, the `position` up to which that file is durable, and the
+offset `end` after the last durable record.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +147,7 @@ class LogCursor:
                 file, end.position if is_newest else file.size(), max(1, most_rows)
             )
 
+            # The segment ended before `end`, so the next segment must start at exactly this offset.
             if self.offset < end.end:
                 first = self._log.first_offset
                 if first > self.offset:
@@ -157,6 +163,7 @@ class LogCursor:
     def _read_from_segment(
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Yield merged batches up to byte `limit`. An error is raised only after the records before it."""
         held: list[pa.RecordBatch] = []
         begin = self.offset
         schema_at = 0
@@ -214,6 +221,7 @@ class LogCursor:
             while frame is not None and (
                 frame.kind != FrameKind.RECORDS or not file.can_read(frame)
             ):
+                # The search starts after the given byte, so pass this frame's last byte.
                 last = frame.position + frame.size - 1
                 frame = next_valid_frame(file.fd, str(file.segment.path), last, file.size())
 

@@ -92,6 +92,7 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
 
 
 def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
+    """Return whether a later valid frame records that the byte at `position` had been synced."""
     frame = next_valid_frame(fd, file, position, size)
     while frame is not None:
         if frame.durable > position:

@@ -107,7 +107,8 @@ class _MergeGroup:
 class LogWriter(CloseOnExit):
     """The single writer of a log. Thread-safe.
 
-    The first waiting thread writes the appends of all waiting threads, and syncs once for all of them.
+    The first waiting thread writes the appends of all waiting threads, and syncs once for all of them. Syncs,
+    heartbeats, retention and closing pass through the same queue, so only one thread at a time changes the state.
     """
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
@@ -214,7 +215,8 @@ class LogWriter(CloseOnExit):
 
         A producer's sequence numbers start at 1 and increase. Returns False for a duplicate, whose number is
         not above the last. Without a producer, duplicates are not detected. Raises RecordsError for invalid
-        records, or LogWriteError. After an error, nothing was appended and the call may be retried.
+        records, or LogWriteError. After an error, the call may be retried. Nothing was appended, unless only
+        the update of the high watermark failed. A retry is then a duplicate.
         """
         if producer and not 0 < sequence < 1 << 63:
             raise RecordsError(
@@ -238,6 +240,7 @@ class LogWriter(CloseOnExit):
         return request.is_new
 
     def _run_commit_group(self, group: Sequence[_Append | _ExclusiveTask]) -> None:
+        # The waiting threads get this error if any other exception, such as KeyboardInterrupt, ends the call.
         failure: SinkError | None = SinkError("the write was interrupted; try again")
         try:
             if isinstance(group[0], _ExclusiveTask):
@@ -261,12 +264,14 @@ class LogWriter(CloseOnExit):
         2. Sync them to disk.
         3. Advance the high watermark, which makes them visible to readers.
 
-        After an error, none of the appends is in the log. After a crash, some or all of them may be, but no
-        reader has seen an unacknowledged append.
+        With `sync_every_s`, steps 2 and 3 are left to sync(). After an error in step 1 or 2, none of the appends
+        is in the log. After an error in step 3, all are, and the next update of the watermark makes them visible.
+        After a crash, some or all may be in the log, but no reader has seen an append that was not durable.
         """
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
         is_segment_full = self._active.position >= self._settings.segment_bytes
+        # A segment is named by its first offset, so it needs a record before another can follow it.
         if is_segment_full and self._end > self._first_offset:
             self._roll_segment()
 

@@ -132,6 +132,7 @@ class NegativeSampler(WrappedSource):
             if pool.has_unmarked_update and self._warns:
                 self._warns = False
                 logger.warning(_UNMARKED, partition)
+            # Chunks before `begin` only fill the pool. Idle markers, whose span is empty, are passed on.
             if chunk.span.end * self._record_offsets > begin or chunk.span.begin == chunk.span.end:
                 yield self._with_negatives(chunk, begin, pool, salt)
 
@@ -149,6 +150,7 @@ class NegativeSampler(WrappedSource):
         rows = rows[offsets >= first]
         offsets = offsets[offsets >= first]
 
+        # `chosen` has an index into the pool for each output record, or -1 if the draw failed. Originals ignore it.
         chosen = pool.sample_negatives(
             chunk.offsets[rows], salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
         )
@@ -190,6 +192,7 @@ class NegativeSampler(WrappedSource):
             skipped=span.end - span.begin - len(offsets) - len(rejected),
             is_silent=chunk.is_silent,
             order=chunk.order,
+            # The negative index keeps only the keys of the output offsets [first, span.end).
             keys=None if chunk.keys is None else chunk.keys.repeat(stride)[first - span.end :],
         )
 
@@ -242,12 +245,14 @@ class _RecentItemPool:
             if not len(pending):
                 break
             pending_offsets = offsets[pending]
+            # Draw an offset uniformly from the `reach` offsets before each record.
             reach = np.minimum(pending_offsets, self._spec.pool)
             wanted = (
                 pending_offsets - 1 - (hash_uniform(keys[pending], draw) * reach).astype(np.int64)
             )
             rows = self.indices_at(wanted)
 
+            # The pool lacks the offsets of rejected and skipped records, for which `rows` is the next record.
             is_there = (self._offsets[rows] == wanted) & ~self.is_update[rows]
             is_other = self._ids[rows] != self._ids[self.indices_at(pending_offsets)]
             is_accepted = is_there & is_other

@@ -99,6 +99,7 @@ class FollowedFiles(FileSource):
                     offset = chunk.span.end
                     retries = 0
                     yield chunk
+                    # If a remote object was replaced, open the new one at the same offset.
                     if chunk.is_idle_marker and self._is_replaced(file, stamp):
                         break
                 else:
@@ -140,6 +141,7 @@ class FollowedFiles(FileSource):
             if file.path in self._unchanged and name in known
         }
 
+        # The base class opens every file in `self.files`, so hide the unchanged ones during the call.
         all_files = self.files
         paths = {file.path for file in kept.values()}
         self.files = [file for file in all_files if file.path not in paths]

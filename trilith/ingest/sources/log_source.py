@@ -48,6 +48,7 @@ class WriterStallDetector:
     def is_stalled(self) -> bool:
         """Return whether the writer has stalled or recently exited. In both cases, more records may still arrive."""
         heartbeat = self._log.writer_heartbeat()
+        # A heartbeat is (process ID, count), and the count is 0 if the writer sends none.
         if not heartbeat[1] or heartbeat != self._last_heartbeat:
             self._last_heartbeat = heartbeat
             return False
@@ -59,6 +60,8 @@ class WriterStallDetector:
             if not lock.is_held:
                 return True
 
+        # The writer has exited. It ran during monitoring if its heartbeat has changed since the first check.
+        # Heartbeats are written to the watermark file, so the file's time shows when the writer was last active.
         signed_us = (self._log.folder / WATERMARK).stat().st_mtime_ns // 1_000
         return heartbeat != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
 

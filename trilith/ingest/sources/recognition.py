@@ -77,6 +77,7 @@ class KnownPartitions:
         fitting = [
             name for name in fitting if not _values_differ(parse_partition_name(name)[0], file.path)
         ]
+        # Prefer partitions with this file's name. The sort is stable, so longer fingerprints still come first.
         fitting.sort(key=lambda partition: partition not in same_name)
 
         return FileHead(
@@ -155,6 +156,7 @@ def _match_truncated(head: FileHead, known: KnownPartitions) -> Iterable[str]:
 
 def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
+    # Of two equal files, the one that sorts first here counts as the copy, so -index keeps the first listed.
     order = sorted(
         range(len(heads)),
         key=lambda index: (heads[index].start, heads[index].file.fingerprint.length, -index),

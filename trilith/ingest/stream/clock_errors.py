@@ -2,6 +2,11 @@
 
 A clock error is a short run of records whose times jump forward, after which the times return to normal. If
 later records continue from the new time, the jump is treated as a real gap.
+
+For example, among enough ordinary records, the times 10:00, 10:01, 15:00, 15:01, 10:02 contain a run of two wrong
+times, and both are corrected to 10:01. In this module, `before` holds the times that precede a jump, and `after`
+those from the jump on. The level is the median time of nearby records, and a step is the difference between two
+consecutive times.
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
             nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
             # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
             usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
+            # `run` is a view, so assigning to it changes `corrected`. Corrections from an earlier jump are kept.
             run = corrected[begin : begin + length]
             earliest_us = min(nearest.min(), after[: length + _LEVEL].min())
             is_wrong = (run == BELIEVED) & ~_is_more_precise(after[:length], earliest_us)
@@ -110,7 +116,10 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
 
 
 def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> int:
-    """Return how many records after a forward time jump have a wrong time, or 0 if the jump seems real."""
+    """Return how many records after a forward time jump have a wrong time, or 0 if the jump seems real.
+
+    length: The number of records before the time first falls back. `resumed` is the level after those.
+    """
     resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
     level = resumed
     if len(before):
@@ -119,6 +128,7 @@ def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> i
         if resumed < level - jump_us:
             return 0  # another log begins here, as in a file that is sorted by user
 
+    # The run consists of the leading records that are far ahead of both levels. argmin finds the first other one.
     is_ahead = after > max(level, resumed) + jump_us
     length = int(np.argmin(is_ahead))
     neighbours = len(before) + len(after) - length
@@ -140,6 +150,7 @@ def _is_clock_error_at_end(before: I64, last: I64, jump_us: int, now_us: int) ->
     if len(before) < LEAST_NEIGHBOURS or distinct < _LEVEL:
         return False
     has_many_times = np.count_nonzero(np.diff(last)) >= _LONGEST_TAIL
+    # A slate has len(before) / distinct records on average.
     fills_many_slates = len(last) * distinct > _LONGEST_TAIL * len(before)
     if has_many_times or fills_many_slates:
         return False

@@ -271,6 +271,7 @@ def _has_stray_future_times(around: I64, context: TimeContext, *, is_live: bool)
     latest_us = context.now_us() + LEAST_JUMP_US
     if not len(times) or offsets[-1] >= LEAST_NEIGHBOURS or times.max() <= latest_us:
         return False
+    # A live partition with so few records and times is distrusted even if the source starts in the future.
     is_alone = is_live and np.count_nonzero(np.diff(times)) < 2 and len(times) < _NEAREST
     return bool(is_alone or (context.first_times() <= latest_us).any())
 
@@ -287,6 +288,8 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     checked = slice(first, first + count)
 
     # Each step of _STEP offsets shares its witnesses, which come from the records after the step.
+    # `steps` gives the step of each checked record. `ends` (an offset), `begins` (the index of the first following
+    # record) and `follower_counts` have one element per step.
     steps = offsets[checked] // _STEP
     ends = np.arange(steps[0] + 1, steps[-1] + 2) * _STEP
     steps = steps - steps[0]
@@ -325,6 +328,7 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     for index in (first + np.flatnonzero(is_implausible)).tolist():
         begin, end = np.searchsorted(offsets, offsets[index] + np.array([1 - _REACH, _REACH]))
         far = np.flatnonzero(np.abs(times[begin:end] - times[index]) > max_jump_us) + begin
+        # `far` lists the records with dissimilar times. The run lies between the nearest one on each side.
         right = np.searchsorted(far, index)
         run_begin = far[right - 1] + 1 if right else begin
         run_end = far[right] if right < len(far) else end
@@ -365,6 +369,7 @@ def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I
 
     # Use only times up to the median, because the return from a wrong future time is also a fall.
     early = sequence <= np.partition(sequence, length // 2, axis=-1)[..., length // 2, None]
+    # Replace each later time with the last early time before it, or with the first time if there is none.
     latest_early = np.maximum.accumulate(np.where(early, np.arange(length), 0), axis=-1)
     sequence = np.take_along_axis(sequence, latest_early, axis=-1)
 

@@ -48,6 +48,7 @@ def tally_kinds(columns: pa.RecordBatch) -> U8:
         return np.zeros(columns.num_rows, np.uint8)
     marks: Any = pc.index_in(columns[COUNTER], pa.array([*_KINDS_BY_MARK]))
     kinds = np.array([*_KINDS_BY_MARK.values(), Kind.EXAMPLE], np.uint8)
+    # A missing or unknown mark gets the index -1, which selects Kind.EXAMPLE.
     return kinds[np.asarray(marks.fill_null(-1), np.int32)]
 
 

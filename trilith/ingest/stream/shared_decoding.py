@@ -56,6 +56,7 @@ class _Lease:
 
 
 def _release(folder: Path, handle: int) -> None:
+    """Unlock a folder, and delete it if an exclusive lock shows that no other worker holds it."""
     fcntl.flock(handle, fcntl.LOCK_UN)
     with suppress(OSError):
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -65,7 +66,11 @@ def _release(folder: Path, handle: int) -> None:
 
 @cache
 def _empty_after_exit(root: Path, _pid: int) -> None:
-    """Have a shell empty `root` when this process ends, even by SIGKILL. Other workers then decode again."""
+    """Have a shell empty `root` when this process ends, even by SIGKILL. Other workers then decode again.
+
+    The shell blocks on a pipe whose writing end stays open until this process ends. `_pid` is part of the cache
+    key, so that each process starts one shell.
+    """
     # The shell runs in the background, because Ray kills an actor's children together with it.
     command = ["/bin/sh", "-c", "exec 3<&0 >/dev/null 2>&1; (read line <&3; rm -rf ./*) &"]
     reading_end, _open_until_exit = os.pipe()
@@ -123,6 +128,7 @@ class SharedDecoding:
                 with suppress(FileNotFoundError):
                     _release(left_over, os.open(left_over, os.O_RDONLY))
 
+        # Drop the oldest lease while the others cover enough rows, or while all together are too large.
         kept = self._leases
         while (
             sum(lease.rows for lease in list(kept)[1:]) >= _KEPT_ROWS

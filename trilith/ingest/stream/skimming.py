@@ -51,6 +51,7 @@ class Skim:
             has_line = lines.is_valid().to_numpy(zero_copy_only=False)
             parts = filter_rows(others, ~has_line), filter_rows(rows, has_line)
             whole = concat_batches([self.complete(part) for part in parts if part.num_rows])
+            # The inner argsort gives the original row of each row of `whole`, and the outer one inverts that.
             return whole.take(arrow_array(np.argsort(np.argsort(has_line, kind="stable"))))
 
         parsed = parse(lines)

@@ -40,6 +40,7 @@ def find_wrong_time_units(
         return {}
 
     first = first_times()
+    # The source counts from zero if one of its first times is in 1970, and no other unit explains it.
     early = first[(first > 0) & (first < _YEAR_US)]
     if len(early) > len(_likely_units(early, spec.format)):
         return {}

@@ -1,4 +1,7 @@
-"""Score a checkpoint's model and its changed version on the store's recent examples."""
+"""Score a checkpoint's model and its changed version on the store's recent examples.
+
+An excerpt is a block with the dense variables of the checkpoint, and only the rows that these examples use.
+"""
 
 from __future__ import annotations
 
@@ -206,6 +209,8 @@ class _Comparer:
             return ()
 
         compared = []
+        # `position` is a label's index in the changed model. `source` is its index in the stored one, or None if it
+        # is new.
         for position, source in enumerate(sources):
             if source is None:
                 continue
@@ -243,6 +248,7 @@ class _Comparer:
         size = self.examples.size
         labels = self.examples.labels(name)
         if self._retrieves:
+            # _make_scorer() has doubled the batch: example i + size is example i with another item.
             positives = np.flatnonzero(labels > 0)
             pairs = losses.Pairs(better=positives, worse=positives + size)
         else:

@@ -55,6 +55,7 @@ def read_excerpt(
             on_progress(rows_read, sum(manifest.rows.values()))
 
     tables = {table: merge_newest(pieces) for table, pieces in row_pieces.items()}
+    # The last piece supplies the remaining fields of the block.
     return replace(piece, tables=tables, dense=join_deltas(dense_slices))
 
 

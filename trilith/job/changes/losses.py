@@ -77,6 +77,7 @@ def compare_losses(
         return LabelLosses(label, metric, float(shares @ before), np.inf, 0.0)
 
     rises = after - before
+    # The standard error of a weighted mean is sqrt(sum((share * deviation from the mean)^2)).
     error = np.linalg.norm(shares * (rises - shares @ rises))
     return LabelLosses(label, metric, float(shares @ before), float(shares @ after), float(error))
 

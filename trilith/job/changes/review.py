@@ -1,4 +1,11 @@
-"""Decide whether a changed job may use a checkpoint (docs/design/checkpoints.md#changes)."""
+"""Decide whether a changed job may use a checkpoint (docs/design/checkpoints.md#changes).
+
+An incompatible job is always rejected, as is one that has untrained parts and will not train. Otherwise both models
+are scored on recent examples. A change is harmful if it clearly raises a loss, or if its effect cannot be measured
+and it removes trained features or changes a module's logits. A harmful change needs the user's consent
+(--accept-change), unless the edit itself shows the intent, as a reset does. A comparison's `obstacle` is the reason
+why it is incomplete, or an empty string.
+"""
 
 from __future__ import annotations
 
@@ -204,7 +211,11 @@ class _Reviewer:
         return sorted((random & edits.variables) - conversion.converted_variables)
 
     def _is_intended(self, edits: Edits) -> bool:
-        """Return whether the edit itself states that predictions will change, so that it needs no consent."""
+        """Return whether the edit itself states that predictions will change, so that it needs no consent.
+
+        These edits do: a change of features in a module that declares `approximate_changes`, except in a rollback,
+        and, if the job will train, a reset or a change of layers.
+        """
         module = edits.module
         if module.is_approximate and edits.features and self.use is not Use.ROLL_BACK:
             return True

@@ -38,10 +38,12 @@ def describe_added_inputs(
     trained_slots = {feature.reset_name for feature in stored.features or ()}
 
     for feature in job.features or ():
+        # In a PyTorch module, only the features in `unweighted` affect the logits at once.
         is_hidden = is_module and feature.name not in module.unweighted
         if feature.name not in added or is_hidden:
             continue
 
+        # `reset_name` is the TABLE.SLOT of a feature's rows. A feature without a slot is a dense input.
         if feature.slot is not None and feature.reset_name in trained_slots:
             yield f"the added feature {feature.name} starts with trained embeddings"
         elif feature.slot is None and is_module:

@@ -58,6 +58,7 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
 
     codes = sorted_codes(values)
     is_positive = labels > labels.min()
+    # The label is binary if it has only one value above its minimum.
     is_binary = not np.ptp(labels[is_positive])
     leak = _one_sided_leak(np.bincount(codes, is_positive), np.bincount(codes, ~is_positive))
     if not is_binary:
@@ -218,5 +219,6 @@ def _are_pure(values: slice | I64, counts: I64, other_counts: I64, *, coverage: 
     class_share = counts.sum() / (counts.sum() + other_counts.sum())
 
     covers_class = inside >= coverage * counts.sum()
+    # class_share**inside in the result is the chance that this many random rows all belong to the class.
     is_rare_outside = outside <= _EXCEPTION_SHARE * inside * (1 - class_share)
     return bool(covers_class and is_rare_outside and class_share**inside < _CHANCE)

@@ -100,6 +100,7 @@ def _find_feature_leak(
         return None
 
     ids = feature.extract(rows, {})
+    # The low 32 bits of a feature ID serve as its code, because a float holds them exactly.
     values = np.where(is_missing(ids.fids), np.nan, ids.fids.astype(np.uint32))
     if not isinstance(feature, MultiValued):
         return leakage.find_leak(values, labels, is_number=False)
@@ -180,6 +181,7 @@ def check_label_delays(preview: DataPreview) -> Iterator[Note]:
         [np.median(waits_us[is_positive]), np.median(waits_us[~is_positive])]
     )
     harmless_us = _HARMLESS_RECORDS * np.ptp(times_us[valid]) / len(valid)
+    # Warn if one class waits over twice as long, and the difference spans more than _HARMLESS_RECORDS records.
     if long_us - short_us > max(short_us, harmless_us):
         longest_minutes = -(-waits_us.max() // _MINUTE_US)  # rounded up
         yield Note(

@@ -111,6 +111,7 @@ def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
     distinct: dict[bytes, str] = {}
     for form, times in best.items():
         dates = times.astype("M8[us]")
+        # Drop a reading with a much longer span, unless all its dates start a month, as in monthly data.
         is_monthly = (dates == dates.astype("M8[M]")).all()
         if is_monthly or np.ptp(times) <= _STRETCHED * min(np.ptp(us) for us in best.values()):
             distinct.setdefault(times.tobytes(), form)

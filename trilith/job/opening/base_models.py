@@ -1,6 +1,9 @@
 """Load frozen base models from another job's snapshots, so that this job can train a model on top.
 
 A process holds one shared copy of each base model, and frees it when no model uses it.
+
+A base model's number is its snapshot's creation time in microseconds. The number 0 stands for no particular model,
+and requests the newest one.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class StoredBases:
             )
 
     def newest_model_number(self) -> int:
+        """Return the number of the newest loaded model, or 0. Start a background poll if one is due."""
         newest = self._newest
         now_s = self.clock.monotonic_s()
         if newest.polled_s is None or now_s - newest.polled_s >= self.poll_every_s:
@@ -134,6 +138,7 @@ class StoredBases:
         with _READING:
             base = self._load_snapshot(self._choose_snapshot(number))
             if number:
+                # If a newer snapshot stands in for a deleted one, cache it under the requested number too.
                 _HELD[self.url, number] = base
             else:
                 self._newest.base = base
@@ -202,6 +207,7 @@ class StoredBases:
             return held
 
     def _incompatibility_reason(self, snapshot: Snapshot) -> str:
+        """Return why a snapshot cannot be the base model, or an empty string if it can."""
         manifest = snapshot.manifest
         if not manifest.has_trained_model:
             return f"it was created before job {self.spec.name} had trained"

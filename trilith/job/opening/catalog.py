@@ -63,6 +63,7 @@ def open_catalog(
 
     attributes = attribute_columns(job)
     if keys.export or keys.hidden or keys.sold_out:
+        # The rules fill in this attribute, so it is not read from the file.
         attributes.discard(LISTED)
     also = sorted(attributes.union(keys.published, rows.export.column_names()) - {rows.id})
     catalog_job = job.with_source(section, key)
@@ -88,6 +89,7 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
             for value in values
         ]
 
+    # These built-in rules apply only if the job reads availability from the export's own stock column.
     if not find_name(export.stock, stock):
         export = replace(export, backorders=(), shared_stock=())
     backorders = {name: [value] for name, value in (keys.backorders or {}).items()}

@@ -70,14 +70,14 @@ def describe_followed_model(
         spec = build_spec(host)
         features = replace(spec.examples.features, value=value)
         return FollowedModel(
-            job.name,
-            store.url,
-            features,
-            spec.make_model,
-            spec.shards,
-            source.added,
-            True,
-            recommend,
+            name=job.name,
+            store=store.url,
+            features=features,
+            make_model=spec.make_model,
+            specs=spec.shards,
+            added=source.added,
+            shares_replica=True,
+            recommend=recommend,
         )
 
     require_compatible(job.document, "challenger", SpecError)

@@ -136,9 +136,13 @@ def _libsvm(section: Any, options: ReadOptions) -> Reader:
 
 
 def _has_entries(head: bytes, keys: int) -> bool:
-    """Return whether many of the lines with more than a label have entries, and no TSV header is first."""
+    """Return whether many of the lines with more than a label have entries, and no TSV header is first.
+
+    keys: The number of integers before each value: 1 for libsvm (3:0.5), and 2 for libffm (0:3:0.5).
+    """
     lines = re.findall(rb"(?m)^ *[^#\s][^#\r\n]+[^#\s]", head.removeprefix(b"\xef\xbb\xbf"))
     entry = rb"(\d+:){%d}[-+.\deEnNa]+(\s+|$)" % keys
+    # A line starts with an optional label, an optional query ID, and then entries.
     start = re.compile(rb"\s*([-+.\deE]+\s+)?(qid:\S+\s+)?(%b){1,2}($|\d+:)" % entry)
     has_header = re.match(rb"[A-Za-z_][^:\n]*\t", head)
     return not has_header and sum(bool(start.match(line)) for line in lines) > len(lines) / 3

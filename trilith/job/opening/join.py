@@ -125,6 +125,7 @@ class _JoinerPartSettings:
         available: The number of partitions in the Kafka topic, or None for no limit.
         """
         wanted = self.partitions if available is None else min(self.partitions, available)
+        # Joiner 1 of 3 writes the partitions 1, 4, 7 and so on. `saved.partitions` counts only its own.
         written_before = 1 if self.saved is None else self.saved.partitions
         last_written = self.number + (written_before - 1) * self.parts
         return range(self.number, max(wanted, last_written + 1), self.parts)
@@ -360,6 +361,8 @@ def _check_state_is_current(
     from trilith.ingest.joiner.store import JoinState, has_pending_examples
 
     state = part.saved or JoinState()
+    # The mark is a digest of a commit's input. If the last commit's examples are still pending, an append with the
+    # same sequence number but another mark came from another state.
     mark = state.mark if part.saved is not None and has_pending_examples(part.folder) else None
     if any(sink.is_ahead_of(state.sequence, mark) for sink in sinks):
         raise JoinStoreError(

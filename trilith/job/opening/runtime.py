@@ -97,6 +97,7 @@ def _resolve_metrics(job: LoadedJob, *, is_timed: bool) -> MetricsSpec:
     train = job.settings.train
     loss = Defaults(job).loss
     task = task_of(job)
+    # Each head is (label name, whether it is numeric). A model with a single label has one unnamed head.
     heads = tuple((head.name, head.loss.of_numbers) for head in task.heads())
     heads = heads or (("", loss.of_numbers),)
 
@@ -292,6 +293,7 @@ def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSectio
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
 
+    # `keep: {checkpoints: null}` on its own also lifts the default limit on copies.
     if job.document.value_at(("store", "keep")) == {"checkpoints": None}:
         section = replace(section, keep=replace(section.keep, copies=None))
     for name, limit in section_to_dict(section.keep).items():

@@ -41,7 +41,9 @@ def served_scores_reader(
 
     from trilith.serving.server.impression_columns import MODEL
 
+    # The logged score is that of the first label. Each head is (name, whether it is numeric).
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
+    # Served predictions assume these values, such as position 0, and do not predict impressions with others.
     held = (
         (name, value) for name, value in position_column(job).items() if not isinstance(value, str)
     )
@@ -74,15 +76,15 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
     from_log = settings.stages is not None and not settings.stages.catalog
     unlogged = () if logged is None else task_of(job).unlogged_features()
     return LoopSpec(
-        click,
-        pending_s,
-        adds_late,
-        names_items,
-        logs_all,
-        next(ttls, None),
-        from_log,
-        unlogged,
-        _loop_labels(job),
+        label=click,
+        pending_s=pending_s,
+        adds_late=adds_late,
+        names_items=names_items,
+        logs_all=logs_all,
+        item_ttl_s=next(ttls, None),
+        starts_from_log=from_log,
+        unlogged=unlogged,
+        labels=_loop_labels(job),
     )
 
 
@@ -96,6 +98,7 @@ def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
             0.0 if value is None else value.weights[index],
             head.conditions,
             sections[index].positive_if,
+            # The next two arguments are the smallest and the largest valid value.
             -head.loss.largest_label if head.loss.link == "identity" else 0.0,
             head.loss.largest_label,
             *_late_arrival(job, sections[index].column),
@@ -105,7 +108,10 @@ def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
 
 
 def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
-    """Return `pending_s` and `adds_late` of a label (see LoopSpec)."""
+    """Return how many seconds after its example a label may still arrive, and whether late values are summed.
+
+    Late values are not summed if they may replace a value that was already counted.
+    """
     join = resolve_join_spec(job)
     if join is None:
         return 0.0, False

@@ -304,6 +304,7 @@ def _optional_impression_columns(job: LoadedJob) -> list[str]:
 
 
 def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
+    """Return the label and time columns, by which data files are recognized, or all `wanted` if it has neither."""
     time = resolve_timestamps(job)
     names = {*task_of(job).target().columns, *([] if time is None else [time.column])}
     return [name for name in wanted if name in names] or wanted

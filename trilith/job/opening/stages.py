@@ -85,6 +85,7 @@ def open_staged_source(
         )
         events = None if section.catalog else open_events()
         weights = task_of(job).unlisted_events
+        # The history excludes `until_us`, so the catalog updates get the last microsecond before it.
         return ItemListSource(
             items, rows, wanted, event_time, until_us - 1, if_changed, events, weights
         )
@@ -100,6 +101,7 @@ def open_staged_source(
     try:
         history = open_history(columns, also)
     except SourceError as error:
+        # A job that has reached the live stream no longer needs its history, so defer the error.
         history = AbsentHistory(error)
     return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
 

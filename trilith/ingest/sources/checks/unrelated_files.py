@@ -154,17 +154,20 @@ class RelatedFilesReader:
         return self._keys.issubset(absent) or not chunk.columns.num_rows
 
     def _is_unrelated(self, file: DataFile) -> bool:
+        """Return whether a file is not part of the data set. Without a typical file to compare with, none is."""
         reference = self._reference_file()
         if reference is None:
             return False
 
         path_columns = hive_partition_values(file.path)
         wanted = [name for name in self._select if name not in path_columns]
+        # The keys are the time and label columns. If the job lacks one, any wanted column marks a data file.
         lacks_time_or_label = len(self._keys) < 2
         if lacks_time_or_label and self._has_any_column(file, wanted):
             return False  # labels may be sparse, and ruling them out in JSON takes a full read
 
         missing, known = find_missing_columns([file], self._reader, wanted)
+        # The file has no readable columns. With the usual suffix, it counts as a data file.
         if not known:
             return file.format_suffix != reference.format_suffix
         present = set(wanted).difference(missing)

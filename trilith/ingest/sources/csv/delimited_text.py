@@ -1,4 +1,9 @@
-"""Parsing of delimited text into columns with Arrow's CSV parser."""
+"""Parsing of delimited text into columns with Arrow's CSV parser.
+
+To skim a chunk is to parse only the columns that are needed at once, and to keep each record's line in an extra
+column, from which parse_lines() gets the rest later. `indices` always gives, for each record in `data`, its row in
+the original chunk, and `bad` collects the rejected rows.
+"""
 
 from __future__ import annotations
 
@@ -152,6 +157,7 @@ class RecordParser:
             return None
         columns, texts, is_valid = skimmed
         if not is_valid.all():
+            # Parse the invalid lines only to add them to `bad`, with their reasons.
             self._parse(_join_lines(texts.filter(~is_valid)), indices[~is_valid], bad)
             texts = texts.filter(is_valid)
         return pa.RecordBatch.from_pydict(columns | {lines: texts})
@@ -173,6 +179,7 @@ class RecordParser:
         if not len(rows):
             return chunk
 
+        # `rows` index the chunk, which lacks the rejected records. Their offsets locate them in the text.
         records = split_records(text.data, self._format.framing)
         numbers = np.searchsorted(text.offsets, chunk.offsets[rows]).tolist()
         headers = [
@@ -362,6 +369,7 @@ def arrow_parse_options(
 
 
 def _join_lines(lines: Any) -> bytes:
+    """Return the concatenated values of an Arrow string or binary array, from its offsets and data buffers."""
     _, starts, text = lines.buffers()
     begin, end = np.frombuffer(starts, np.int32)[[lines.offset, lines.offset + len(lines)]]
     return bytes(text[begin:end])

@@ -1,4 +1,9 @@
-"""Read plain delimited text without building every string: IDs as integers, or only a few fields (docs/design/sources.md#values)."""
+"""Read plain delimited text without building every string: IDs as integers, or only a few fields (docs/design/sources.md#values).
+
+Fields are located by `cuts`, the byte positions of the separators around them. For the two lines "a,bc" and "d,e",
+the cuts are [-1, 1, 4, 6, 8], and field i of the whole text is text[cuts[i] + 1 : cuts[i + 1]]. The text ends with
+a newline, so the cut -1 also indexes a newline.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +54,7 @@ class IdColumns(NamedTuple):
             return None
         cuts[0] = -1
         cuts = cuts[: size + 1]
+        # These are the starts of the lines. If every record has all fields, each start follows a newline.
         lines = cuts[:: len(fields)] + 1
         if (text[lines[1:] - 1] != ord("\n")).any():
             return None
@@ -111,6 +117,7 @@ def skim_fields(
         preceding_cuts = newlines[:-1][is_valid] + fields.index(name)
         begins = cuts[preceding_cuts] + 1
         ends = cuts[preceding_cuts + 1]
+        # Exclude the carriage return of a CRLF line end, and then the quotes around a field.
         ends -= text.take(ends - 1) == ord("\r")
         is_quoted = text.take(begins) == ord(mark)
         values = _substrings(data, begins + is_quoted, ends - is_quoted)

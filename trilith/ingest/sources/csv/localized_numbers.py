@@ -134,6 +134,7 @@ def _separator_advice(texts: list[str]) -> str | None:
         if match is not None and match.lastgroup is not None:
             kinds[match.lastgroup] += 1
             examples.setdefault(match.lastgroup, text.strip())
+    # A number such as 1.5 shows that the dot is a decimal point.
     if kinds["plain"] and any(map(_is_plain_fraction, texts)):
         return None
 

@@ -165,6 +165,7 @@ def _read_head_from(raw: BinaryIO, codec: Codec | None) -> bytes:
         return head
     size = raw.seek(0, SEEK_END)
     raw.seek(max(0, size - _TAIL_BYTES))
+    # Padding to HEAD_BYTES gives every write-once file a fingerprint of full length.
     return (str(size).encode() + raw.read() + head).ljust(HEAD_BYTES)[:HEAD_BYTES]
 
 

@@ -4,6 +4,9 @@ An unsorted file is one partition, however much it grows. Sorting a grown file w
 each run sorts only the new records, as a separate partition. For example, "orders.csv@0123456789ab~0-1000" is
 the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run. A shuffled
 part's name also has the settings of its shuffle, so that every later run reads the records in the same order.
+
+A part is closed (bounded) if it has an end, and otherwise open. Offsets count from the part's first record, so
+offset 5 of "…~1000-1200" is record 1,005 of the file, before any sorting.
 """
 
 from __future__ import annotations
@@ -111,6 +114,7 @@ def in_file_order(partition: str) -> str:
 
 def count_complete_records(reader: Reader, file: DataFile) -> int:
     """Return a file's record count, without a last record that is still incomplete. Raises SourceError."""
+    # Read the last record again, because the reader yields it only if it is complete.
     end = max(0, count_records(lambda offset: reader.read(file, offset), default=0) - 1)
     for chunk in reader.read(file, end):
         end = chunk.span.end
@@ -153,6 +157,9 @@ def sorted_file_parts(
     """Return the record ranges to read from a file that is being sorted: unfinished ones, then new records.
 
     `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
+
+    count: Returns the file's current number of records.
+    was_learned_in_place: Returns whether the first n records of an open part were trained on in file order.
     """
     closed, open_part = _split_bounded_and_open(known)
     end = max((part.end or 0 for part in closed), default=0)
@@ -166,6 +173,7 @@ def sorted_file_parts(
         end = open_part.first + trained
 
     records = count()
+    # Add a part for new records. Add it even if it is empty, if it is the first or must supersede the open part.
     if records > end or not closed or open_part is not None:
         return [*unfinished, FilePart(file, end, max(records, end))]
     return unfinished or closed[-1:]  # a finished file still has one partition

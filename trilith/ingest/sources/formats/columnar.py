@@ -135,6 +135,11 @@ class ColumnarReader(Reader):
     def _column_paths(
         self, file: DataFile, schema: pa.Schema
     ) -> Sequence[ColumnPath | None] | None:
+        """Return the path of each selected column, which is None if the file lacks that column.
+
+        The whole result is None if all columns are read. Raises SourceError if a column to read has a duplicate
+        name, or if the file has no selected column.
+        """
         paths = (
             None if self._select is None else [find_column(schema, name) for name in self._select]
         )

@@ -216,6 +216,7 @@ class _SelectedMembersDecoder:
         return pa.RecordBatch.from_arrays(columns, names=list(self._select))
 
     def _member_values(self, decoded: list[Any], name: str) -> list[Any]:
+        """Return each record's first non-null value among member "a.b.c", "c" in "a.b", and "b.c" in "a"."""
         values = list(map(attrgetter(self._fields[name]), decoded))
         for i in _dotted_prefix_ends(name)[1:]:
             inner = map(attrgetter(self._fields[name[:i]]), decoded)
@@ -252,6 +253,7 @@ def parse_object_leniently(line: bytes) -> dict[str, Any] | str:
     """Parse a line with Python's parser, which accepts NaN. Return the object or a rejection reason."""
     try:
         value = json.loads(line.decode())
+        # Encoding the value raises UnicodeEncodeError if a string has a lone surrogate.
         json.dumps(value, ensure_ascii=False).encode()
     except UnicodeDecodeError:
         return f"not {phrases.UTF_8} text"

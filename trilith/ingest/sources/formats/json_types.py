@@ -35,6 +35,7 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
             continue
         column: Any = columns[name]
         rows = np.arange(len(column))
+        # A plural type, such as "ints", allows lists. `rows` gives the row of each value that is checked.
         scalar = kind.removesuffix("s")
         if pt.is_list(column.type):
             lists = column
@@ -49,6 +50,7 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
 
 
 def _type_mask(column: ArrowArray, kind: str) -> Bool:
+    """Return a mask of the values that are valid for a scalar type. A null is always valid."""
     found = column.type
     fits: Any
     if pt.is_null(found) or kind == "string":

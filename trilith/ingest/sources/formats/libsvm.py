@@ -115,6 +115,8 @@ class _Entries:
         is_entry = (np.diff(edges) > 1) & ~np.asarray(pc.starts_with(tokens.flatten(), "qid"))
         ends = edges[1:][is_entry]
 
+        # These arrays have one element per entry. `_rows` is the entry's line, and `_keys` is the N of its column
+        # fN.
         self._rows = tokens.value_parent_indices().to_numpy()[is_entry]
         self._values = texts.take(ends - 1).cast(pa.float64()).to_numpy()
         self._indices = texts.take(ends - 2)
@@ -145,6 +147,8 @@ class _Entries:
         if self._has_fields:
             return [self._field_column(field, codes) for field in np.unique(self._fields)]
 
+        # `codes` numbers the distinct indices. `is_quantity` and `is_dense` have one element per distinct index,
+        # and `is_sparse` has one per entry. A dense index gets its own column.
         is_quantity = np.bincount(codes, ~np.isin(self._values, (0, 1))) > 0
         is_dense = is_quantity | ((~is_quantity).sum() <= _MOST_FLAGS)
         if is_quantity.sum() > _MOST_QUANTITIES:

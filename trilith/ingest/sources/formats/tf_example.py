@@ -1,4 +1,13 @@
-"""Conversion of tf.train.Example messages to columns (docs/reference/input-data.md#tfrecord)."""
+"""Conversion of tf.train.Example messages to columns (docs/reference/input-data.md#tfrecord).
+
+The kernels share these arrays:
+
+data, spans: The bytes of all messages, and each message's [begin, end) in them.
+faults: For each message, 0 or an index into REASONS. The kernels set faults, and skip messages that have one.
+table: A hash table of feature names. A row is (hash, column + 1, begin, end), or zeros if it is free.
+cells: cells[column, message] is the position of the feature's list in `data`, or 0 if it is absent.
+sizes: sizes[column, kind] is the total size in bytes of the lists of strings (1), floats (2) or integers (3).
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -90,6 +99,7 @@ def _join(messages: Sequence[bytes]) -> tuple[U8, I64, U8]:
 def _hash_names(data: U8, spans: I64, faults: U8) -> I64:
     """Return a hash table of the messages' feature names. It is enlarged until they fit."""
     table = np.zeros((256, 4), np.int64)
+    # With empty `cells` and `sizes`, the kernel adds names to the table. It returns False if that is half full.
     while not find_features(data, spans, faults, table, table[:0], table[:0]):
         table = np.zeros((4 * len(table), 4), np.int64)
     return table

@@ -99,6 +99,7 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]
                 data += block
                 continue
 
+            # Yield the complete records, except those before `begin`, and remove them from the buffer.
             skip = max(begin - offset, 0)
             if skip < count:
                 starts = bounds[skip:count] + _HEADER_BYTES
@@ -114,6 +115,8 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]
             if not is_full:
                 if block is None or file.bookmarks is None:
                     break
+                # The followed file is idle. Bookmark the start of its next record, whose first bytes may be in
+                # `data`.
                 file.bookmarks.add(offset, (content.byte_position() or 0) - len(data))
                 empty = np.empty(0, np.uint8)
                 yield _Messages(max(offset, begin), empty, np.empty((0, 2), np.int64), empty)

@@ -1,4 +1,10 @@
-"""Turn the rows of a catalog export into one valid row for each item."""
+"""Turn the rows of a catalog export into one valid row for each item.
+
+A product may have variants, such as sizes, each in a row of its own. An item is one row of the result, and merges
+the rows that get the same ID. A variant gets its parent row's ID unless `keep_variants` is set. Masks have one
+element per row of the export, and `np.isin(products, products[mask])` selects all rows of the products that have a
+row in `mask`.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +96,8 @@ class ItemRows:
         rows = self._rows_of_items(ids, ~is_anonymous(fids), is_extra)
 
         # Number the items in the order of their last records. rows[i] belongs to items[i].
+        # Encoding the reversed IDs numbers them from the end: a, b, a gives the codes 0, 1, 0 and the items 1, 0,
+        # 1.
         codes = np.asarray(pa.array(fids[rows][::-1]).dictionary_encode().indices)[::-1]
         items = codes.max(initial=0) - codes.astype(np.int64)
         last_rows = np.zeros(items.max(initial=-1) + 1, np.int64)
@@ -193,12 +201,14 @@ class ItemRows:
             is_word & match_rows([{stock: "|".join(words)}], columns)
             for words in (AVAILABLE_WORDS, UNAVAILABLE_WORDS)
         )
+        # A row that allows backorders counts as in stock, unless a rule marks it as sold out.
         is_forced_in_stock |= (is_unavailable | is_word) & match_rows(export.backorders, columns)
         is_out = ((is_out | is_unavailable) & ~is_forced_in_stock) | match_rows(
             export.sold_out, columns
         )
 
         if export.name is not None:
+            # Variants that share their product's stock are sold out exactly if the product is.
             is_shared = match_rows(export.shared_stock, columns) & ~is_child
             shares_stock = is_child & np.isin(products, products[is_shared])
             is_out[shares_stock] = np.isin(products[shares_stock], products[is_shared & is_out])
@@ -207,6 +217,7 @@ class ItemRows:
             is_parent = ~is_child & np.isin(products, products[is_child])
             is_out |= is_parent & ~np.isin(products, products[is_child & ~is_out & ~is_hidden])
 
+        # Write 0 for hidden rows, and for sold-out rows whose cell would not otherwise read as unavailable.
         is_forced_to_zero = is_hidden | (is_out & (is_forced_in_stock | ~is_unavailable))
         if is_forced_to_zero.any() or is_forced_in_stock.any():
             values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
@@ -259,6 +270,7 @@ class ItemRows:
         return take_rows(column, np.where(has_value, rows, source_rows[products]))
 
     def _clear_invalid_values(self, columns: dict[str, Column]) -> None:
+        """Replace the values that a feature rejects with null, in place, so that their items are still loaded."""
         for feature in self.attributes:
             if feature.kind == "text" or not columns.keys() >= {*feature.columns}:
                 continue

@@ -63,6 +63,7 @@ class ShopExport:
         """
         rows = np.arange(len(columns[item]))
         key = find_name(self.id, columns) or item
+        # starts[r] is the last row at or before r that is not a continuation.
         starts = np.maximum.accumulate(np.where(match_rows(self.continuation, columns), 0, rows))
         columns[key] = take_rows(columns[key], starts)
 

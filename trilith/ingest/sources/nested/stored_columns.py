@@ -1,4 +1,8 @@
-"""Selection of nested Arrow columns by dotted name, and detection of invalid UTF-8."""
+"""Selection of nested Arrow columns by dotted name, and detection of invalid UTF-8.
+
+A packed column holds several statistics, and packed_statistic_names() reads their names from its name. For an
+ordinary column, that function returns no names.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +118,7 @@ class ColumnSelector:
     """
 
     def __init__(self, names: Sequence[str]) -> None:
+        # `_members` has the statistics of the selected packed columns, and `_names` the other selected columns.
         self._names: list[str] = []
         self._members: set[str] = set()
         for name in names:

@@ -171,6 +171,8 @@ def _explained_share(scores: F64, groups: I64) -> float:
     degrees = np.count_nonzero(sizes) - 1
     if not degrees:
         return 0
+    # This is the sum of squares between the groups. In a random order, it is about chi-squared with the mean
+    # `degrees`. The total sum of squares of z-scores is their number.
     between = float((np.bincount(groups, scores) ** 2 / np.maximum(sizes, 1)).sum())
     # The chi-squared quantile, by Wilson and Hilferty's approximation.
     variance = 2 / (9 * degrees)

@@ -1,4 +1,9 @@
-"""Read files in a reproducible random order, in bounded memory (docs/design/sources.md#shuffling)."""
+"""Read files in a reproducible random order, in bounded memory (docs/design/sources.md#shuffling).
+
+A record's number is its place in the file, and its offset is its place in the partition, which the shuffle changes.
+Its key is a random integer of KEY_BITS bits, by which the records are sorted. A _Piece has a number and a key for
+every record, in file order, but a row only for the valid ones. The column FILE_RECORD holds each row's number.
+"""
 
 from __future__ import annotations
 
@@ -260,6 +265,7 @@ def _join(pieces: Sequence[_Piece]) -> _Piece:
 def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
     """Yield the records of each of `count` equal ranges of keys that has any, in file order."""
     buckets = (piece.keys * count) >> KEY_BITS
+    # The numbers are consecutive here. row_of[number - first] is a record's row, or -1 if it has none.
     first = piece.numbers[0]
     row_of = np.full(len(buckets), -1)
     row_of[piece.rows[FILE_RECORD].to_numpy() - first] = np.arange(piece.rows.num_rows)
@@ -282,10 +288,13 @@ def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
 
 def _sorted_chunk(bucket: _Piece, span: Span) -> EventChunk:
     """Sort a bucket by key, and return its last records as the chunk `span`."""
+    # offsets[i] is the shuffled offset of the bucket's record i. The bucket ends at span.end, and starts before
+    # span.begin if reading resumes inside it.
     order = np.argsort(bucket.keys, kind="stable")
     offsets = np.empty(len(order), np.int64)
     offsets[order] = np.arange(span.end - len(order), span.end)
 
+    # Find the offset of each row by its number. Then sort the rows, and drop those before the span.
     row_offsets = offsets[bucket.numbers.searchsorted(bucket.rows[FILE_RECORD].to_numpy())]
     rows = np.argsort(row_offsets)[np.count_nonzero(row_offsets < span.begin) :]
 

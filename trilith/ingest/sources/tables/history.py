@@ -47,7 +47,10 @@ class CommitHistory:
         return self._is_complete and index == len(self._commits) - 1
 
     def find_adding_commit(self, name: str, after: int = -1) -> int | None:
-        """Find the commit that added a file, among those older than commit `after`."""
+        """Find the commit that added a file, among those older than commit `after`.
+
+        The default of -1 searches all commits. Returns None if no commit added the file.
+        """
         return self._next_commit_index(lambda: self._added.get(name, {}), after)
 
     def find_removal(self, name: str) -> tuple[int, TableFile] | None:
@@ -84,6 +87,7 @@ class CommitHistory:
 
     def _reset(self) -> None:
         self._commits: list[Commit] = []
+        # Both map a file name to the indexes of the commits that added or removed it, ascending, and its metadata.
         self._added: dict[str, dict[int, TableFile]] = defaultdict(dict)
         self._removed: dict[str, dict[int, TableFile]] = defaultdict(dict)
         # The table's files before the oldest loaded commit.
@@ -114,6 +118,11 @@ class CommitHistory:
         return True
 
     def _expired_commits_summary(self) -> Commit:
+        """Return one commit in place of all expired ones.
+
+        It adds the files that existed before the oldest retained commit. It removes the files that were read and
+        are still in storage, but that the log no longer mentions.
+        """
         mentioned = {*self._added, *self._earlier_files}
         stored = self._table.stored_files() if self._earlier_files else ()
         removed = [

@@ -104,6 +104,7 @@ class _CatalogFileSystem:
 
         of_table = table.io.properties
         of_catalog = table.catalog.properties
+        # Credentials are vended if the catalog issued them for this table, so that they differ from its own.
         self._is_vended = any(
             of_table[key] != of_catalog.get(key) for key in of_table if _STORAGE.match(key)
         )
@@ -174,12 +175,16 @@ class _IcebergTableAdapter:
         """Return a file's partition name, path and file system, preferring the table's present folder."""
         folder = self._folder
         written = self._folder.locate(url)
+        _, written_path, _ = written
         name = url.removeprefix(self._original_location)
         here = f"{folder.root}/{name}"
+        # This is the top-level folder, such as "data" for "data/day=1/a.parquet", or "" if there is none.
         subfolder = name.rpartition("/")[0].partition("/")[0]
-        if name == url or written[1] == here:
+        is_outside_table = name == url
+        if is_outside_table or written_path == here:
             return written
 
+        # The first file of each subfolder decides whether that subfolder was copied with the table.
         if subfolder not in self._subfolder_exists:
             self._subfolder_exists[subfolder] = folder.filesystem.exists(here)
         return (name, here, folder.filesystem) if self._subfolder_exists[subfolder] else written
@@ -215,7 +220,8 @@ class _IcebergTableAdapter:
             kind = self._to_arrow(field.field_type)
             stored = [(side or {}).get(field.field_id) for side in (lower, upper)]
             if has_bounds(kind):
-                # Bounds of a promoted column keep their earlier width.
+                # Omit the column if a bound is missing (the unpacking raises ValueError), or if its type was promoted
+                # and the bounds still have their earlier width (struct.error).
                 with suppress(struct.error, ValueError):
                     low, high = (from_bytes(field.field_type, value) for value in stored if value)
                     bounds[field.name] = (
@@ -225,6 +231,11 @@ class _IcebergTableAdapter:
         return bounds
 
     def _table_columns(self) -> Sequence[Column]:
+        """Return the columns, each with its names in data files that have no field IDs.
+
+        An empty tuple of names means that such files lack the column. None means that its name is unknown, so that
+        reading it from such a file is an error.
+        """
         from pyiceberg.schema import index_by_id, index_name_by_id
 
         mapping = self._metadata.name_mapping()
@@ -280,7 +291,14 @@ class _IcebergTableAdapter:
         )
 
     def _iter_commits(self) -> Iterator[Commit]:
-        """Yield the table's commits, newest first, merging a delete and an append from the same transaction."""
+        """Yield the table's commits, newest first, merging a delete and an append from the same transaction.
+
+        An overwrite can be two snapshots: a delete and then an append. The append is seen first here, so each
+        commit that removes nothing is held in `append` until the next older snapshot shows whether the two belong
+        together.
+        """
+        # These are the times of the earlier metadata files. A snapshot that is older than all of them is never
+        # merged, because nothing shows where its transaction ended.
         times = [entry.timestamp_ms for entry in self._metadata.metadata_log]
         append: Commit | None = None
         append_ms = 0
@@ -332,7 +350,10 @@ class _IcebergTableAdapter:
         return commit
 
     def _iter_snapshots(self) -> Iterator[Any]:
-        """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files."""
+        """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files.
+
+        The snapshot with sequence number 1 is the table's first, so it has no parent to look for.
+        """
         from pyiceberg.table.metadata import TableMetadataUtil
 
         known = {snapshot.snapshot_id: snapshot for snapshot in self._metadata.snapshots}

@@ -37,7 +37,11 @@ class _MetadataVersion:
     earlier: Mapping[str, int]
 
     def supersedes(self, other: _MetadataVersion) -> bool:
-        """Return whether this metadata file replaces `other`, an older metadata file of the same table."""
+        """Return whether this metadata file replaces `other`, an older metadata file of the same table.
+
+        It does if it lists `other` as a predecessor, has a higher version number, or contains the current snapshot
+        of `other`. It also does if `other` has no snapshot, which Iceberg writes as null or -1.
+        """
         return (
             other.name in self.earlier
             or _version_number(other.name) < _version_number(self.name)

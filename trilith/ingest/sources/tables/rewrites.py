@@ -1,4 +1,16 @@
-"""Detection of already trained rows in table files that were rewritten, as by compaction (docs/design/sources.md#lakehouse)."""
+"""Detection of already trained rows in table files that were rewritten, as by compaction (docs/design/sources.md#lakehouse).
+
+A commit rewrites files by removing them and adding others. Commits are numbered from the newest (0) to the oldest,
+and `removed_at` is the number of the commit that removed a file. A row is old if it was trained on, and otherwise
+new. The added rows are classified in the first of these ways that applies:
+
+1. The log alone shows that all are old, or that all are new.
+2. All files involved are still in storage, so the hashes of their rows are compared.
+3. The logged minimums and maximums of the removed files identify the old rows, as far as they can.
+
+If a commit only updates rows, the hashes cover only the columns that the job reads. A change to another column then
+does not make a row new.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +68,10 @@ class RewriteTracker:
         self._masks: dict[int, Mapping[str, Bool]] = {}
 
     def already_trained_mask(self, name: str, after: int = -1) -> Mask:
-        """Return a mask of a file's rows that were already trained on in the files that it replaced."""
+        """Return a mask of a file's rows that were already trained on in the files that it replaced.
+
+        after: Only commits older than this one may have added the file. -1 allows all commits.
+        """
         index = self.history.find_adding_commit(name, after)
         if index is None:
             return False
@@ -273,6 +288,7 @@ class RewriteTracker:
         outside = sum(int((~mask).sum()) for mask in may_be_old.values())
         if new_rows == 0 or outside == most_outside:
             return may_be_old
+        # Otherwise a row counts as old only if it cannot be new. Empty bounds admit every row.
         return {name: mask & ~may_be_new[name] for name, mask in may_be_old.items()}
 
 

@@ -1,4 +1,8 @@
-"""A source that reads a Delta or Iceberg table and yields each row once, even if files are rewritten."""
+"""A source that reads a Delta or Iceberg table and yields each row once, even if files are rewritten.
+
+A live file belongs to the current version of the table. A Mask has one flag per row of a file, or is a single True
+or False for all rows.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +102,10 @@ class TableSource(Source):
         return self._shuffler.drifting_columns(self.partitions(), self._read_in_order)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        """Record the trained offsets. With an event time, also plan how to read files that were rewritten since.
+
+        Workers pass None as the time, because their partition names already say which records to read.
+        """
         with self._lock:
             gone = {name for name in learned if self._live_file_name(name) not in self._live_files}
             if event_ts_us is None and gone == self._removed_partitions:
@@ -253,6 +261,8 @@ class TableSource(Source):
 
         files = []
         sources = set[str]()
+        # Collect the unread files whose rows cannot be traced, and the trained partitions that they replaced. The
+        # result is the same for all files of a commit, and is None if their rows can be traced.
         by_commit: dict[int | None, set[str] | None] = {}
         for name, file in self._live_files.items():
             if name in self._trained_names:

@@ -91,6 +91,7 @@ class ObjectLines:
                 lines += more
             is_lost = len(data) > self._most_bytes
             if is_lost:
+                # Emit the overlong start without a newline. The newline follows once the next object is found.
                 lines += data
                 data = b""
             if lines:
@@ -101,6 +102,7 @@ class ObjectLines:
             yield lines + data
 
     def _split_damaged_text(self, data: bytes) -> tuple[bytes, bytes]:
+        """Cut text before each object that starts with the known first member. Return the lines and the last piece."""
         begins = [match.start() for match in self._first_member.finditer(data, 1)]
         cuts = [0, *begins]
         return b"".join(data[begin:end] + b"\n" for begin, end in pairwise(cuts)), data[cuts[-1] :]
@@ -193,6 +195,7 @@ def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
 
 def _escaped_quote_mask(raw: U8, quotes: I64) -> Bool:
     """Return a mask of the quotes that follow an odd number of backslashes."""
+    # `last` is, for each quote, the position of the nearest byte before it that is not a backslash.
     others = np.where(raw == _BACKSLASH, -1, np.arange(len(raw)))
     last = np.maximum.accumulate(others)[quotes - 1]
     are_odd: Bool = (quotes - 1 - last) % 2 == 1

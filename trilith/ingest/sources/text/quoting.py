@@ -113,6 +113,7 @@ class FieldRewriter:
 
 
 def _unescape_match(match: re.Match[bytes]) -> bytes:
+    """Replace a doubled quote with one quote, or halve a run of backslashes, rounding down."""
     backslashes, sign, *doubled = match.groups()
     if backslashes is None:
         return bytes(doubled[0])
@@ -135,6 +136,7 @@ def find_record_ends(
 
     is_end = np.ones(len(ends), np.bool_)
     record, opened = _compile_patterns(quote, delimiter)
+    # `first` is a line that may open a value, and odd[following] is the next line that may close it.
     lines = iter(enumerate(odd, start=1))
     for following, first in lines:
         begin = int(ends[first - 1]) + 1 if first else 0
@@ -143,10 +145,12 @@ def find_record_ends(
         if following == len(odd):  # no line closes the value
             if is_whole:
                 break
+            # More data may still close it, so return only the records before this line.
             return ends[:first][is_end[:first]]
         last = odd[following]
         if record.fullmatch(data, begin, int(ends[last])):
             is_end[first:last] = False
+            # The closing line cannot also start a record.
             next(lines)
     return ends[is_end]
 

@@ -85,6 +85,7 @@ class _RecordSpans:
 
     rejected: If set, the reason why a single record is rejected. `data` is then that record's start.
     ended: False for a single unterminated record at the end of the file.
+    is_quiet: True for a marker without records, at the current end of a followed file.
     ends_at: At the current end of a followed file, the byte position of the next record, if known.
     """
 
@@ -128,6 +129,7 @@ class RecordScanner:
         self._file = file
         self._framing = framing
         self._content = TextContent(file, encoding, block_bytes)
+        # Whether an unterminated last record was withheld, because the file is still being written.
         self._unfinished = False
         self._lines = ObjectLines(framing.max_record_bytes) if framing.objects else None
         self._cuts = self._split_into_records(framing)
@@ -190,11 +192,14 @@ class RecordScanner:
                 if spans.is_quiet:
                     if pending.count:
                         yield pending.take()
+                    # Bookmark the next record. Nothing is pending now, so take() returns an idle marker.
                     if spans.ends_at is not None and self._file.bookmarks is not None:
                         self._file.bookmarks.add(ordinal, spans.ends_at)
                     yield pending.take()
                     continue
 
+                # `ordinal` is the number of the first record in `spans`, and `index` skips those before `begin`. An
+                # unterminated record gets a chunk of its own.
                 count = len(spans.starts)
                 index = max(begin - ordinal, 0)
                 if index < count and not spans.ended and pending.count:
@@ -274,6 +279,7 @@ class RecordScanner:
         elif rest.endswith(b"\n"):
             yield from _split_block(rest, framing, 0)
         else:
+            # Supply the missing newline, and yield the last record alone, marked as unterminated.
             cuts = list(_split_block(rest + b"\n", framing, 0))
             yield from cuts[:-1]
             for last in cuts[-1:]:
@@ -325,7 +331,10 @@ class _PendingRecords:
 
 
 def _split_block(data: bytes, framing: Framing, limit: int) -> Generator[_RecordSpans, None, bytes]:
-    """Yield the complete records in `data`, and return the incomplete text that remains."""
+    """Yield the complete records in `data`, and return the incomplete text that remains.
+
+    limit: How many bytes may wait for a closing quote. It is 0 at the end of the file, where none can follow.
+    """
     while True:
         starts, ends, rest_at = _record_boundaries(data, framing)
         yield from _separate_oversized(data, starts, ends, framing)
