@@ -39,7 +39,8 @@ class RowGradients:
 
     fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
     projections: float32[n] for delay compensation (ps.shard.delay), or None to apply the gradients unchanged.
-    For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions.
+    For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions: the shard sets each
+    row to offset + retention * its current value.
     """
 
     fids: U64
@@ -88,6 +89,8 @@ class Turn(NamedTuple):
 
     after: The token that the shard must have reached, or 0. token: The token that it reaches with this push.
     wait_ms: How long the shard waits for `after`.
+
+    If the two tokens are equal, the push waits for its turn, but does not end it.
     """
 
     after: int

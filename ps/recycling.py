@@ -73,6 +73,7 @@ class RecycledMemory:
 
         known_bytes: The size that the call would request now. Recent calls may suggest a larger one.
         """
+        # The smaller of the last two sizes is used, so that a single large epoch does not count.
         size_bytes = int(max(min(self._last_bytes) * _HEADROOM, known_bytes * _GROWTH))
         if size_bytes >= LEAST_BYTES:
             piece = self._acquire_buffer(size_bytes)
@@ -80,6 +81,7 @@ class RecycledMemory:
             self._spare.appendleft(piece)
 
     def _acquire_buffer(self, size_bytes: int) -> U8:
+        """Return a spare buffer that is large enough, or a new one. Smaller ones that come first are dropped."""
         for _ in range(len(self._spare)):
             try:
                 piece = self._spare.popleft()

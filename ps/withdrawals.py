@@ -103,6 +103,7 @@ class Withdrawals:
         return self if changed is self else replace(changed, version=self.version + 1)
 
     def _with_change(self, change: WithdrawalChange) -> Withdrawals:
+        # An unlisted key has the time -1. A change without a time counts as just after the listed entry.
         were_withdrawn, since_us = self.look_up(change.keys)
         changed_us = since_us + 1 if change.times_us is None else change.times_us
         keys, is_active, times_us = np.broadcast_arrays(
@@ -115,6 +116,7 @@ class Withdrawals:
         if not change.only_reverses:
             wins |= times_us > since_us
 
+        # A change may repeat a key. Sorted by key and then time, the last entry of each key is its latest.
         order = np.lexsort((times_us, keys))
         is_latest_of_key = np.diff(keys[order], append=-1) != 0
         winners = order[is_latest_of_key & wins[order]]
@@ -158,5 +160,6 @@ def _find(ascending: I64, wanted: I64) -> I64:
     """Return the index of each wanted number in a sorted array, or -1."""
     if not len(ascending):
         return np.full(len(wanted), -1)
+    # Leaving out the last number keeps every index in range.
     places = ascending[:-1].searchsorted(wanted)
     return np.where(ascending[places] == wanted, places, -1)

@@ -2,6 +2,10 @@
 
 All columns of one type are encoded together in protobuf's wire format
 (https://protobuf.dev/programming-guides/encoding). This uses no kernel, because a client must not wait for a compiler.
+
+A Column message holds all its values in one of the nested messages Strings, Ints and Numbers, and optionally `lengths`,
+the number of values in each row. The helpers raise a bare TypeError for values that they cannot encode. Such columns
+are omitted from the result, and the caller must encode them.
 """
 
 from __future__ import annotations
@@ -80,6 +84,7 @@ def _values_header(number: int, size: int) -> bytes:
     """Return the bytes before a column's values. A column without any is sent as strings."""
     if number == _STRINGS or not size:
         return field_header(_STRINGS, size)
+    # Numbers are one packed field inside their message, and need its header too. Each string already has its own.
     inner = field_header(_VALUES, size)
     return field_header(number, len(inner) + size) + inner
 
@@ -253,6 +258,7 @@ def _encode_varints(values: Any, bounds: I64) -> tuple[U8, I64]:
 
     offsets = np.zeros(len(rest) + 1, np.int64)
     offsets[1:] = sizes
+    # Within a varint, a byte is 0 only if the whole value is 0, and then the first byte must stay.
     is_used = digits != 0
     is_used[:, 0] = True
     return digits[is_used], offsets.cumsum(out=offsets)[bounds]
@@ -286,6 +292,7 @@ def _encode_strings(values: Any, bounds: I64) -> list[memoryview]:
     data, offsets = _encode_varints(sizes, np.arange(len(sizes) + 1))
     # Each string follows a tag and its size.
     data = np.insert(data, offsets[:-1], _VALUES << 3 | _LENGTH_DELIMITED)
+    # Header i moves by the i tags that were inserted before it.
     offsets += np.arange(len(offsets))
     buffers: Any = [None, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data.data)]
     headers = pa.Array.from_buffers(pa.binary(), len(values), buffers)

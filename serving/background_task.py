@@ -16,6 +16,7 @@ class BackgroundTask:
     def __init__(self, name: str) -> None:
         self._name = name
         self._lock = threading.Lock()
+        # The call that is running or will run next, or None if no thread is running. Calls are compared by identity.
         self._latest: Callable[[], None] | None = None
 
     def submit(self, call: Callable[[], None]) -> None:

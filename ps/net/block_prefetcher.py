@@ -49,6 +49,7 @@ class BlockPrefetcher:
 
         self._changed = threading.Condition()
         self._stopped = False
+        # Both cursors are None during a pause, and until the first one is known.
         self._begin: Cursor | None = None  # the cursor that the fetched blocks follow
         self._end: Cursor | None = None  # the cursor for the next fetch
         self._fetched: list[Block] = []
@@ -69,6 +70,7 @@ class BlockPrefetcher:
         Raises BlockGapError or ForeignBlockError if the source cannot continue from that version.
         """
         with self._changed:
+            # The reader is not where the prefetched blocks begin, so fetch again from its cursor.
             if after != self._begin:
                 self._begin = self._end = after
                 self._fetched = []
@@ -142,6 +144,7 @@ class BlockPrefetcher:
     def _store_blocks(self, after: Cursor, blocks: list[Block], gap_error: PsError | None) -> bool:
         """Keep fetched updates if the reader still needs them. Return whether to notify the reader."""
         with self._changed:
+            # take() or pause() may have moved the cursor during the fetch.
             if self._stopped or after != self._end:
                 return False
             self._fetched = blocks

@@ -55,6 +55,8 @@ class FallbackSource:
     them. Full snapshots come from the store if possible, to reduce the load on the leader.
 
     selection: The rows and columns to request from the leader. Blocks from the store are not filtered.
+
+    If the store fails partway through a snapshot, the pieces start again from the leader.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class FallbackSource:
             self.counts.blocks_from_store += len(stored)
             return stored
 
+        # There is no leader, so wait as a long poll would.
         if leader_error is None:
             self._closed.wait(wait_s)
             return []

@@ -43,6 +43,7 @@ class Channel:
         self._close_lock = threading.Lock()
         self._prelude = memoryview(bytearray(wire.FRAME.size))
         self._memory = RecycledMemory()
+        # A message's layout (its kind and the names of its arrays) is sent once, and then referred to by number.
         self._sent: dict[wire.Description, int] = {}
         self._received: dict[int, wire.MessageLayout] = {}
 

@@ -2,6 +2,10 @@
 
 Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server
 sent. Decoded arrays are views of the message.
+
+Pushes, pulls and their responses are array messages, which consist of fixed `numbers`, `groups` of named arrays, and
+string `labels`. All others are lists of fields, which the decoder reads in the encoder's order. The argument of
+header_reader() is the number of fields, and a request starts with the three of its TargetShard.
 """
 
 from __future__ import annotations
@@ -183,6 +187,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
     for table, ids in state_fids.items():
         updates[table] = StateUpdate(ids, state[table])
 
+    # _NO_ORIGIN is recognized by its 0 fields, and _NO_TURN by its wait of 0.
     origin = Origin((version,), weight, fields) if fields else None
     ingest_us = ingest_us if has_ingest else None
     turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
@@ -215,6 +220,7 @@ def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
     if message.kind == kind:
         return
 
+    # The kinds from PULLED upward are responses.
     expects_response = kind >= MessageKind.PULLED
     if expects_response and message.kind == MessageKind.REJECTION and len(message.labels) == 2:
         name, facts = message.labels

@@ -46,6 +46,14 @@ class RequestStream:
     connect: Opens the connection, given the call's response.
     error_of: Converts an error of the call or the connection, or None for a timeout, to a PsError.
     on_response: Called after every response from the shard.
+
+    The stream is in one of three states:
+    - Idle: flush() may send the queued requests.
+    - Busy (`_is_busy`): one thread uses the connection without the lock, and the others wait. The stream's own thread
+      interrupts it at `_due_s`.
+    - Awaiting (`_in_flight` > 0, and not busy): the next waiting thread reads the responses for everyone.
+
+    `_pending` holds all unanswered requests in order. The first `_in_flight` were sent, and the rest match `_unsent`.
     """
 
     def __init__(
@@ -176,6 +184,8 @@ class RequestStream:
         with self._lock:
             if self._error is not None:
                 return
+            # A rejection is the last response, and decode() raises it. Its request stays queued, so that close() fails
+            # it.
             for response in responses[: self._in_flight]:
                 self._pending[0].outcome = self._pending[0].decode(response)
                 self._pending.popleft()
@@ -204,6 +214,7 @@ class RequestStream:
                 self.flush()
                 self._enforce_deadlines()
                 with self._lock:
+                    # The socket must not be closed while another thread uses it.
                     self._changed.wait_for(lambda: not self._is_busy)
 
     def _enforce_deadlines(self) -> None:

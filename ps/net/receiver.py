@@ -154,6 +154,7 @@ class LeaderReceiver:
             else followed.prefetcher.take(after)
         )
 
+        # A leader's snapshot may hold unpublished updates, which only that leader's next block would confirm.
         has_new_leader = bool(blocks) and blocks[0].generation != generation
         if has_new_leader and after == followed.live_base:
             raise ForeignBlockError(f"shard {shard}: the leader changed right after its snapshot")
@@ -167,6 +168,7 @@ class LeaderReceiver:
         """
         followed = self._shards[shard]
         source = followed.source
+        # After a pause, a checkpoint may still hold a state that was rolled back, so only the leader is used.
         pieces = source.leader_snapshot() if followed.missed else source.base(beyond=followed.after)
         earlier_leader_bases = self._counts.bases_from_leader
 

@@ -102,6 +102,8 @@ class DataService:
 
         with self._port.expect_connection() as (ticket, arrivals):
             yield messages.encode_open_response(self._port.port, ticket)
+            # The client connects to the port with the ticket. If the call ends first, None ends the wait.
+            # add_callback() returns False if it has already ended.
             is_active = context.add_callback(lambda: arrivals.put(None))
             connected = arrivals.get() if is_active else None
         if connected is None:

@@ -96,6 +96,7 @@ class StoredBlocks:
         if manifest is None or len(damaged) >= _MAX_ATTEMPTS:
             return None
         chain = manifest.shards[shard]
+        # A shard at epoch 0 has saved no files.
         if chain.cursor.epoch == 0 or (beyond is not None and not _is_newer(chain.cursor, beyond)):
             return None
 

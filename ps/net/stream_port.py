@@ -110,6 +110,7 @@ class StreamPort:
         received = b""
         with suppress(OSError):  # like the end of the connection
             received = connected.recv(_TICKET_BYTES - len(ticket))
+        # This extends the selector's bytearray in place, so a partial ticket is kept for the next call.
         ticket += received
         if received and len(ticket) < _TICKET_BYTES:
             return

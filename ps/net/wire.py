@@ -189,6 +189,7 @@ def detach_message(message: Packed) -> Packed:
 
 def frame_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> list[Any]:
     """Return a frame's buffers, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
+    # The frame's size and checksum are written into this space at the end.
     parts = [bytes(FRAME.size)]
     for description, buffers in messages:
         number = sent.get(description)
@@ -271,6 +272,7 @@ class MessageLayout:
         if form is None:
             raise fields.corruption_error(f"has the unknown kind {self._kind}")
         self._labels = tuple(labels.read_str() for _ in range(labels.length))
+        # These are only templates, which read() copies, so they can be one object.
         self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
 
         # The header has the kind's 8-byte numbers, and then the dimensions of all arrays.
@@ -283,6 +285,7 @@ class MessageLayout:
             name = entry.read_str()
             _, dtype, rank = form.groups[group]
             begin = end
+            # This field is the array's rank, which must equal that of its group, if the group has one.
             end += entry.read_int(least=rank or 0, most=rank or _MAX_RANK)
             self._arrays.append((group, name, dtype, slice(begin, end)))
 

@@ -131,6 +131,8 @@ class Adam(Optimizer):
 
         The rate and beta2 follow the square root scaling rule (Malladi et al. 2022, arXiv 2205.10287).
         """
+        # The last two values give the bias corrections, as beta^t = exp(t log(beta)). The count t advances by `share`,
+        # but beta1 applies in full at each step, so its logarithm is divided by `share`.
         beta2 = self.beta2**share
         return pad_hyperparameters(
             self.learning_rate * math.sqrt(share),

@@ -13,6 +13,11 @@ The state holds these decayed sums over the examples:
     moments = sum(h x x^T)         target_moments = sum((e + h c) x)
 
 Then weights = (moments + diag(prior precisions))^-1 target_moments, and intercept = target / (mass + its prior).
+
+The *correction* is the regression's output, which is added to the logit. The variable has the rows INTERCEPT and LOGIT,
+one row per input from INPUTS onward, and one row per stump. Its columns are WEIGHT, MEAN and, for a stump, the row of
+its INPUT (0 if the stump is unused) and its THRESHOLD. The sums are indexed by *term*: the logit, the linear inputs,
+and then the stumps. With 3 inputs, linear=(2,) and 1 stump, the terms 0, 1 and 2 have the rows 1, 4 and 5.
 """
 
 from __future__ import annotations
@@ -195,6 +200,7 @@ class StackedRegression(SampleMerger):
         fit.solve()
 
         if end == BUFFERED:
+            # A negative importance is minus the number of examples that a sampled one stands for.
             fit.ages += np.where(buffer[_IMPORTANCE] < 0, -buffer[_IMPORTANCE], 1).sum()
             rounds = int(state[_ROUNDS])
             # The count cycles, because float32 cannot count forever.
@@ -224,6 +230,7 @@ class StackedRegression(SampleMerger):
         without_term = [INPUTS + at for at in range(self.inputs) if at not in self.linear]
         adopted[without_term, WEIGHT] = 0
 
+        # Keep the strongest stumps whose inputs remain, and point them at the new rows of those inputs.
         stumps = range(INPUTS + inputs, len(weights))
         usable = [row for row in stumps if int(weights[row, INPUT]) - INPUTS in sources]
         usable.sort(key=lambda row: -abs(weights[row, WEIGHT]))
@@ -261,6 +268,7 @@ class StackedRegression(SampleMerger):
 
         terms = math.isqrt(sums)  # n terms have n * (n + 1) sums
         stumps = len(weights) - INPUTS - inputs
+        # The first row holds the target moments. The columns between the logit and the stumps are the linear inputs.
         moments = state[_HEAD : _HEAD + sums].reshape(1 + terms, terms)
         has_sums = moments[:, 1 : terms - stumps].any(axis=0)
         weighted = np.flatnonzero(weights[INPUTS : INPUTS + inputs, WEIGHT])
@@ -345,6 +353,7 @@ class _RegressionFit:
 
     def copy_state(self, other: _RegressionFit, rows: Mapping[int, int]) -> None:
         """Copy the sums and buffered examples of another regression. `rows` maps its rows to those of this one."""
+        # Term old[i] of the other regression becomes term new[i] of this one.
         own_terms = {row: term for term, row in enumerate(self._rows.tolist())}
         old = [term for term, row in enumerate(other._rows.tolist()) if rows.get(row) in own_terms]
         new = [own_terms[rows[row]] for row in other._rows[old].tolist()]
@@ -448,6 +457,7 @@ class _RegressionFit:
         sampled_x *= np.sqrt(curvatures)
         self._moments *= decay
         self._moments += sampled_x @ sampled_x.T
+        # The old examples were centered on the old means, so moving the center adds this term (parallel axis theorem).
         self._moments += np.outer(old_mass * mean_shift, mean_shift)
 
         self._variable[self._rows, MEAN] += mean_shift
@@ -464,6 +474,8 @@ class _RegressionFit:
         """
         is_large = curvatures > _LARGE_CURVATURE * curvatures.mean()
         if stride > 1:
+            # An example is influential if its reweighted curvature exceeds the precision of its own logit, estimated
+            # from the diagonal.
             weight_variances = 1 / (decay * self._moments.diagonal() + self._prior_precisions())
             logit_variances = weight_variances.astype(np.float32) @ np.square(x)
             is_large |= stride * curvatures * logit_variances > 1
@@ -497,6 +509,7 @@ class _RegressionFit:
         """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums."""
         state = self._state
         variable = self._variable
+        # The stumps are left out until the first ones are chosen.
         terms = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
         matrix = self._moments[:terms, :terms].astype(np.float64)
         with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError):
@@ -580,6 +593,7 @@ def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[
             float(mass_above[best] / (mass_below[best] + mass_above[best])),
         )
 
+        # Take a shrunken Newton step on each side, and update the errors to first order. Missing values do not move.
         steps = np.where(
             bins[row] > cut, above[best] / mass_above[best], below[best] / mass_below[best]
         )

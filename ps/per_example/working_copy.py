@@ -106,12 +106,16 @@ class WorkingCopy:
         self._rows = rows
         self._row_indexes = places
 
+        # Copy in the dense variables that the kernel trains: the linear weights, the gains (a step size factor for each
+        # field), and the label statistics.
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
             self._dense.storage_view(name)[:] = words
 
         pulled_rows = rows.copy() if examples.origin else None
+        # This object acts as the table, so train_on_examples() calls train_examples() and update() below, which change
+        # `rows` in place. The other dense updates go into the push instead.
         core = replace(examples, statistics={}, observed=None)
         predictions = train_on_examples(self, self._dense, core, now_s=0, salt=0, version=0)
 

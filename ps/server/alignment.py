@@ -31,10 +31,12 @@ class SharedAligner:
                 before = aligner.version
                 now_s = clock.monotonic_s()
                 window = aligner.report(report, now_s, trained)
+                # The version increases whenever a waiting worker may be able to proceed.
                 if aligner.version != before:
                     self._changed.notify_all()
                 if window is not None or now_s >= deadline_s:
                     return window
+                # Sending the membership again would register the worker again.
                 report = replace(report, membership=None)
                 if not self._changed.wait(deadline_s - now_s):
                     return None

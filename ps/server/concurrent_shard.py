@@ -1,4 +1,12 @@
-"""A thread-safe wrapper of a shard, which serves pulls and pushes while it collects changes to publish."""
+"""A thread-safe wrapper of a shard, which serves pulls and pushes while it collects changes to publish.
+
+A model version is sealed in three steps. The *cut* ends the epoch under the lock. *Gathering* copies its changed rows
+in pieces, between pushes. *Publishing* adds the block to `uncommitted` for the next checkpoint, and to `log` for
+readers.
+
+*Output stages* train on a batch's predictions after its rows are trained, and use only their own dense variables.
+*Layers* are the dense variables, which are part of only some blocks if they are large.
+"""
 
 from __future__ import annotations
 
@@ -186,6 +194,7 @@ class ConcurrentShard:
             self._require_leader("a pull")
             outputs = self._earlier_output_weights
             pulled = self._shard.begin_pull(fids, dense=dense).result()
+        # A push may be changing the output stages right now, so return their weights from before that push.
         if not (dense and outputs):
             return pulled
         copies = {name: weights.copy() for name, weights in outputs.items()}
@@ -274,6 +283,8 @@ class ConcurrentShard:
             opening = make_opening_block(self.spec.model, self.number, row_counts)
         yield opening
 
+        # This generator is lazy, so each piece is copied under the lock below. Each round sends the blocks published
+        # since the last round, and then one piece. `tables` is None after the last piece.
         pieces = (
             {name: piece} for name in row_counts for piece in shard.table(name).export_pieces()
         )
@@ -308,6 +319,7 @@ class ConcurrentShard:
         """
         newest = self.uncommitted.newest_cursor
         is_ahead = after.generation == newest.generation and after.epoch > newest.epoch
+        # An empty log has no block with which to compare the reader's cursor, so the cursor is checked here.
         if self.log.size_bytes == 0 and after not in self._initial_cursors and not is_ahead:
             raise ForeignBlockError(
                 f"shard {self.number} is at version {newest.epoch} (leader generation {newest.generation}) and "
@@ -343,6 +355,7 @@ class ConcurrentShard:
             self._finish_seal()
             with self._lock:
                 self._require_leader("sealing an epoch")
+                # A repeated or late request still cuts a version if it is the first to request layers for its epoch.
                 needs_layers = layers and epoch not in self._layer_epochs
                 is_repeated = epoch is not None and epoch <= self._requested_epoch
                 if is_repeated and not needs_layers:
@@ -521,6 +534,7 @@ class ConcurrentShard:
             self._on_gathered()
 
     def _publish_block(self, block: Block, rows: dict[str, int]) -> None:
+        # An interrupted attempt may already have kept the block. Only replicas need its `served` weights.
         if self.uncommitted.newest_cursor != block.cursor:
             crash_point("seal.keep")
             self.uncommitted.add(replace(block, served=None) if block.served else block, rows)

@@ -55,7 +55,9 @@ class Replication:
         self.last_error: str | None = None
         self._held = held
         self._pending_shard: ConcurrentShard | None = None  # not installed yet
+        # The blocks received since the last one with layers (large dense variables). They are not applied yet.
         self._waiting: list[Block] = []
+        # Whether the standby was built from a snapshot of the leader, and not from the store.
         self._started_mid_epoch = False
         self._replaces = replaces
         self._connect = connect
@@ -134,6 +136,7 @@ class Replication:
             return
 
         self._attempts = 0
+        # The read succeeded, so a pending shard matches the leader. One built from a snapshot also needs one update.
         if standby is self._pending_shard:
             if has_applied or not self._started_mid_epoch:
                 self._install_standby(standby)

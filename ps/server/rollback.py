@@ -40,6 +40,10 @@ class Comparison:
 
     It takes one byte per live row, and about 32 bytes per row that only the checkpoint has.
     restore: Restores the checkpoint through a row filter.
+
+    A row filter is a factory of callbacks. The callback sees each piece of saved rows, and returns the rows to load, or
+    None. The first pass loads none, and fills `_marks`, which is indexed by a live table's row numbers. The second pass
+    loads only the rows that differ or that the live shard lacks.
     """
 
     def __init__(self, held: ConcurrentShard, restore: Callable[[RowFilter], Shard]) -> None:
@@ -65,6 +69,7 @@ class Comparison:
             lambda shard: compare_table(shard.table(name), rows)
         )
         marks = self._marks[name]
+        # A number is negative if the live table lacks the ID, and beyond the marks if its row was added meanwhile.
         n = rows.fids.size
         is_live = (numbers >= 0) & (numbers < marks.size)
 
@@ -86,6 +91,7 @@ class Comparison:
         for name, table in self._live_tables.items():
             marks = self._marks[name]
             row_bytes = 4 * table.rows.layout.stride
+            # _NEW is 0, so this counts the live rows that the checkpoint also has.
             kept = int(np.count_nonzero(marks))
             absent = len(self._absent.get(name, ()))
             if kept + absent > table.rows.capacity_rows:
@@ -123,6 +129,8 @@ class Comparison:
             layout = table.rows.layout
             marks = self._marks[name]
             for begin in range(0, marks.size, _PIECE_ROWS):
+                # Free rows also have the mark _NEW, and are told apart by their epoch word. A row has `stride` 32-bit
+                # words, and starts with its key.
                 new_rows = begin + np.flatnonzero(marks[begin : begin + _PIECE_ROWS] == _NEW)
                 first_words = new_rows * layout.stride
                 is_in_use = arrays.meta[first_words + layout.epoch_at] != FREE_EPOCH

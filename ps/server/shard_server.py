@@ -60,6 +60,9 @@ class ShardServer(ShardAccess):
     `instance` names the server in messages. `open_store` opens the checkpoint store on first use, and is None
     without a store. `prepare` compiles the shard's kernels, and `connect` connects to another shard server.
     `address` is set once this server is listening for pulls and pushes.
+
+    `term` is the coordinator's fencing token. A command checks it again after a wait or a slow step, because a newer
+    coordinator may have called meanwhile.
     """
 
     def __init__(
@@ -88,7 +91,9 @@ class ShardServer(ShardAccess):
         self._lock = threading.Lock()  # protects the held shard and the next four attributes
         self._term = 0
         self._replication: Replication | None = None
+        # The leader's address, the spec and the shard count with which `_replication` started.
         self._followed: tuple[str, ShardSpec, int] | None = None
+        # The generation and result of the last rollback, so that a repeated command gets the same result.
         self._last_rollback: tuple[int, RollbackResult] | None = None
 
         self._seal_requested_s = clock.monotonic_s()
@@ -283,6 +288,7 @@ class ShardServer(ShardAccess):
             )
             result = comparison.summary(self._limits.rollback_bytes)
             # The coordinator cannot write a base snapshot from a shard without files.
+            # Such a shard is at epoch 0, and then even a large rollback is applied here.
             if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
                 return result
 
@@ -392,6 +398,7 @@ class ShardServer(ShardAccess):
         self._replication.start()
 
     def _install_standby(self, following: Replication, held: ConcurrentShard | None) -> bool:
+        """Hold the shard that `following` has built, or none. Return False if that replication has been stopped."""
         with self._lock:
             if self._replication is not following or not following.is_active:
                 return False

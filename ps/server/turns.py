@@ -22,7 +22,13 @@ _RECENT_TOKENS = 64
 
 
 class TurnOrder:
-    """Applies pushes in the order of their turns. Thread-safe."""
+    """Applies pushes in the order of their turns. Thread-safe.
+
+    Each batch has a positive token, which all workers compute alike. A push's Turn holds the token of the previous
+    batch (`after`, or 0 for the first batch) and its own (`token`). If the two are equal, the push waits for its turn
+    but does not end it. Workers use this for all but the last part of a split batch, and for empty pushes that only
+    wait. A worker that gets an early receipt sends its push again.
+    """
 
     def __init__(self) -> None:
         self._tokens: deque[int] = deque(maxlen=_RECENT_TOKENS)
@@ -38,6 +44,7 @@ class TurnOrder:
             if not self._changed.wait_for(is_due, turn.wait_ms / 1_000):
                 return PushReceipt(applied=False, is_early=True)
 
+        # The condition need not be held here, because the next batch waits until this token is added below.
         receipt = apply()
         ends_turn = turn.token != turn.after
         if ends_turn:
@@ -48,7 +55,19 @@ class TurnOrder:
 
 
 class Meeting:
-    """Starts a rotation once every worker has either arrived since the last one, or finished. Thread-safe."""
+    """Starts a rotation once every worker has either arrived since the last one, or finished. Thread-safe.
+
+    A worker sends an Arrival with a higher `attempt` each time that it wants to start. `start` is a hash of the offsets
+    at which it would start, or None if it has finished. It repeats that arrival until it gets a Rotation, and also
+    while it waits for a turn. If the rotation is over, the worker reads the shards' offsets again and sends a new
+    arrival. A rotation is over from the outset if its workers have read different offsets.
+
+    `counted` holds the offsets that a worker's metrics cover. All workers get the maximum, so a replayed record counts
+    once.
+
+    A repeated arrival is equal to the stored one and never replaces it. So `_latest` and `_agreed` hold the same object
+    for a worker exactly if it has made no new attempt since the rotation started.
+    """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -60,6 +79,7 @@ class Meeting:
     def arrive(self, arrival: Arrival, wait_s: float) -> Rotation | None:
         """Return the worker's rotation, or None if it has not started. An arrival may be repeated."""
         with self._changed:
+            # A higher generation is a new assignment of the partitions, which voids all earlier arrivals.
             if arrival.generation > self._generation:
                 self._generation = arrival.generation
                 self._latest = {}

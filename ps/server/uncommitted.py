@@ -1,4 +1,12 @@
-"""Track a shard's incremental model updates (blocks) that are not yet in a checkpoint."""
+"""Track a shard's incremental model updates (blocks) that are not yet in a checkpoint.
+
+A save calls take() to get the blocks, and drop_through() frees them once the checkpoint is committed. Each save starts
+where a committed one ended, so merging must keep the boundaries at which recent saves ended (`_saves`). A *run* is a
+series of blocks between two such boundaries.
+
+Large dense variables (layers) are part of only some blocks. A block that `lacks_layers` has offsets that are ahead of
+the layers before it, so a checkpoint cannot end there.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +139,7 @@ class UncommittedBlocks:
                 if blocks:
                     self._saves.append(blocks[-1].block.cursor)
 
+            # Finish the merged updates, so that their blocks hold the rows and no later merge changes them in place.
             taken = []
             for run in self._runs_between_saves(blocks):
                 if any(entry.merging for entry in run):
@@ -162,6 +171,7 @@ class UncommittedBlocks:
             return  # publishing must not wait for a save
         try:
             # The next save may have to end at the last update with layers.
+            # Only add() and fill_gap() can change the list meanwhile, and they only append.
             older = self._blocks[:-_KEPT_APART]
             end = _count_resumable(self._blocks[:])
             runs = self._runs_between_saves(older[:end]) + self._runs_between_saves(older[end:])
@@ -172,6 +182,7 @@ class UncommittedBlocks:
             self._merge_lock.release()
 
     def _runs_between_saves(self, blocks: list[SealedBlock]) -> list[list[SealedBlock]]:
+        """Split the blocks after each one at which a save ended. The last run may be empty."""
         runs: list[list[SealedBlock]] = [[]]
         for sealed in blocks:
             runs[-1].append(sealed)

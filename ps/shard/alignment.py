@@ -3,6 +3,15 @@
 Workers train in shared windows of event time. Each worker reports the event times of its next records. When
 all have finished the current window, the next one opens at the earliest reported time. Times are measured in
 ticks of two seconds. The state is not saved, so workers report again after a failover.
+
+A worker (also called a reader) repeats each report until the response is a Window:
+- "waiting" requests a window for its next batch. The worker counts as "working" once it has one.
+- "read" reports that it has read the batch's statistics. If the window has a barrier, the response comes only after all
+  workers have read theirs, so that one worker's labels cannot leak into another's features.
+- "idle" reports that it has no records, so the others do not wait for it.
+
+The *horizon* is the latest tick whose events the shards may hold. A worker whose next record is earlier is *behind*. A
+worker that times out is *skipped*: it trains up to the horizon on its own, and then rejoins the others.
 """
 
 from __future__ import annotations
@@ -129,9 +138,12 @@ class Aligner:
     version: int = 0
     spread_s: float = 0.0
     batches_behind: int = 0
+    # The settings of the worker that registered last.
     _rules: Membership | None = None
     _readers: dict[tuple[int, str], _WorkerState] = field(default_factory=dict)
+    # The partitions that must register before a stage's first window opens. It is 0 afterwards.
     _awaited_partitions: int = 0
+    # The open window covers the ticks from `_begin` to `_window.end`. An end of -1 means that none has opened yet.
     _begin: int = 0
     _window: Window = Window(-1)
     # The time at which a worker began to wait for the others, or None if no worker is waiting.
@@ -164,6 +176,7 @@ class Aligner:
             reader.is_skipped = False
         self._advance_window(now_s, records)
 
+        # "idle" and "read" reports get the open window as an acknowledgement, unless "read" must wait at the barrier.
         window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
         if report.state == "waiting":
             window = reader.window
@@ -182,6 +195,7 @@ class Aligner:
         assert self._rules is not None  # noqa: S101  # a reader has joined
         ticks = [reader.tick for reader in self._readers.values() if reader.state != "idle"]
         slowest = min(tick for tick in ticks if tick is not None)
+        # This is the latest tick that the worker's batch can reach.
         foremost = max(min(window.end, report.fits_until), report.ticks[0])
         # Readers in different passes over the stream are not compared.
         spread_s = (foremost - slowest) * TICK_S if foremost - slowest <= MOST_TICK else 0
@@ -230,6 +244,8 @@ class Aligner:
             self._awaited_partitions = member.partitions_in_job
 
     def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
+        """Mark a worker as waiting, or give it a window at once if it is skipped or fits into the open one."""
+        # A repeated request keeps the window that was granted since the last one.
         if reader.window is not None and reader.report == report:
             return
 
@@ -243,6 +259,7 @@ class Aligner:
         reader.report = report
         reader.window = None
         reader.must_read = False
+        # A skipped worker rejoins once it has reached the horizon.
         reader.is_skipped &= tick < self._horizon
         reader.state = "waiting"
 
@@ -303,9 +320,12 @@ class Aligner:
                 self.version += 1
 
     def _open_window(self, waiting: list[_WorkerState], rules: Membership, records: int) -> None:
+        """Open a window at the earliest reported tick, for all workers whose next record lies within it."""
         reports = [reader.report for reader in waiting if reader.report is not None]
         begin = min(report.ticks[0] for report in reports)
         end = _choose_window_end(begin, reports, rules, records)
+        # Only statistics and histories need a barrier (drift_ticks is None). They have a resolution of one tick, so a
+        # window of one tick has none.
         has_barrier = rules.drift_ticks is None and end > begin
 
         self._begin = begin
@@ -331,6 +351,7 @@ class Aligner:
         return tick < self._horizon
 
     def _has_earlier_waiter(self) -> bool:
+        """Return whether an awaited worker waits with a record from before the open window."""
         return any(
             reader.state == "waiting" and reader.tick is not None and reader.tick < self._begin
             for reader in self._readers.values()

@@ -1,6 +1,10 @@
 """Train one table and its dense variables on the shard, one example at a time.
 
 All input is validated before any state changes.
+
+DenseStore.kernel_args() returns a variable's spec, its words (the weights, then the optimizer state) and its
+hyperparameters. Loss codes from WEIGHTED_LOGISTIC upward need the Kalman optimizer. An ExamplePush's `observed` is a
+callback that turns the predictions into updates of dense variables, and `known` names the variable with the base rate.
 """
 
 from __future__ import annotations

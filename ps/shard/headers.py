@@ -80,6 +80,8 @@ def is_next_block(block: Block, progress: Progress, tables: Tables) -> bool:
     if block.epoch <= progress.epoch and has_same_leader:
         return False
 
+    # An incremental block must follow the reader's cursor exactly. A reader at epoch 0 has applied no block yet, so the
+    # last branch compares only its epoch, and not its generation.
     if block.base:
         if any(len(table) for table in tables.values()):
             raise SpecError(

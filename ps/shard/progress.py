@@ -65,6 +65,7 @@ class Progress:
                 raise StaleGenerationError(span.partition, owner, generation)
 
         is_next = [*map(self._is_next_offset_range, spans)]
+        # A batch is applied as a whole, so it cannot be new in one partition and repeated in another.
         if any(is_next) and not all(is_next):
             repeated = spans[is_next.index(False)]
             raise PositionGapError(
@@ -78,6 +79,7 @@ class Progress:
     def _is_next_offset_range(self, span: Span) -> bool:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
         reached = self.positions.get(span.partition)
+        # A partition's first span may begin at any offset.
         if reached is None or span.begin == reached < span.end:
             return True
         if span.end <= reached:

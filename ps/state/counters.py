@@ -1,7 +1,14 @@
 """Windowed counters: their merge rule, and a decoder for inspection and export.
 
 A sliding window is estimated from two panes, the current and the previous one, each as long as the window. Times are
-stored as ticks that start at 1, so that 0 means never. See ps.kernels.counters for the row layout.
+stored as ticks that start at 1, so that 0 means never.
+
+An outcome is a view or a label. A row consists of these 32-bit words, in order:
+- TIMES ticks, and then the last tick of each outcome;
+- the mark of the last item, from `layout.mark_at`;
+- `layout.pairs` cells per window, from `layout.counts_at`: one per outcome, then PARTS per summed column. A cell has
+  two words, for the newer and the older pane;
+- the event sort key, from `layout.order_at`.
 """
 
 from __future__ import annotations
@@ -260,6 +267,7 @@ def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
     # The window covers all of the current pane, and this share of the one before it.
     overlap = 1.0 - (tick - 1) % window_ticks / window_ticks
 
+    # If the clock has moved on by one pane, the newer stored pane is now the previous one. After two, neither counts.
     newer = np.select([panes_behind == 0, panes_behind == 1], [1.0, overlap], default=0.0)
     older = np.where(panes_behind == 0, overlap, 0.0)
     return np.stack([newer, older], axis=-1)[:, :, np.newaxis]
@@ -267,6 +275,7 @@ def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
 
 def _decode_means(cells: I64, shares: F64) -> F64:
     """Compute means from encoded counts and sums, int64[n, windows, PARTS * numbers, 2]."""
+    # The axes are [n, windows, numbers, PARTS, panes]. The sums below remove the parts first, and then the panes.
     parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
     place_values = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
     counts = (parts[..., :COUNT_PARTS, :] * place_values[:COUNT_PARTS]).sum(axis=-2)

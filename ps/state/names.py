@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     # Returns the rows of some fids in a table of names; zeros for a fid without a row.
     ReadRows = Callable[[str, U64], F32]
 
+# The floats per row of each table, in the order in which a name fills them.
 _WIDTHS = {"@names": 16, "@names-2": 64, "@names-3": 320, "@names-4": 2_368}
 _FIRST, *_CONTINUATIONS = _WIDTHS
 # A float32 holds three bytes exactly, as an integer.
@@ -109,6 +110,7 @@ def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     # If all names are short, dropping the zero bytes unpacks them at once.
     rows = read(_FIRST, fids).astype("<u4", order="C")
     if not np.count_nonzero(rows[:, -1]):
+        # The last float of each row is unused, so it can hold a separator at which to split.
         rows[:, -1] = _END[0]
         packed = rows.tobytes().translate(_RESTORE_NUL, b"\0").split(_END)[:-1]
         return [text.decode(errors="ignore") for text in packed], [*map(bool, packed)]
@@ -153,6 +155,7 @@ def _iter_name_chunks(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]
             return
         raw = _rows_to_bytes(read(table, fids[places]))
         yield table, places, raw
+        # A name continues only if its row ends in neither padding nor the end mark.
         places = places[(raw[:, -1] != 0) & (raw[:, -1] != _END[0])]
 
 

@@ -1,4 +1,8 @@
-"""Create and update state tables, which hold per-ID data other than weights, such as counts."""
+"""Create and update state tables, which hold per-ID data other than weights, such as counts.
+
+An *attached* table, such as that of the IDs' names, keeps a row only while its ID has an embedding. A row whose
+embedding is gone is an *orphan*. The top 16 bits of a feature ID are its slot, the number of its feature.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +82,7 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
         limit,
         rows.clock_s,
     )
+    # Each ID may free its own expired row, and evict up to two others.
     removed = rows.reserve_removals(3 * fids.size)
     add_counts = _load_add_counts()
     add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *arguments, removed, *scratch())
@@ -88,6 +93,7 @@ def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> Non
     width = table.spec.width
     due = ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
+    # An update may have one extra word, the time of the ID's latest event, from which the TTL then runs.
     times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
 
     for policy in table.spec.slots:
@@ -156,6 +162,7 @@ class StateTables:
             if name in updates:
                 ensure_embeddings(self._tables[name], updates[name].fids, now_s)
 
+        # Find all destinations first, because a rule must read the state from before this push.
         keys = {name: self._destinations(name, update.fids) for name, update in updates.items()}
         for name, fids in keys.items():
             if name in self._embeddings:

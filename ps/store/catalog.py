@@ -1,4 +1,8 @@
-"""List and look up the checkpoints in a store, and the files that each one needs."""
+"""List and look up the checkpoints in a store, and the files that each one needs.
+
+A snapshot here is a named copy of a manifest, which *pins* its checkpoint against pruning. It is not a base snapshot. A
+checkpoint's ID is the cursor `at`, and an inventory's `checkpoint_ids` lists the newest first.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +92,7 @@ class CheckpointCatalog:
     def __init__(self, location: Location) -> None:
         self.location = location
         self._manifests: dict[str, Manifest] = {}
+        # The chains and the description that were read last, whose objects the next manifest can share.
         self._chains: dict[int, ShardChain] = {}
         self._description: ModelDescription | None = None
 
@@ -238,6 +243,7 @@ class CheckpointCatalog:
         """Return the newest checkpoint's manifest if all its files exist, without reading other manifests."""
         known = self._list_cursors(MANIFESTS)
         pinned = [snapshot.manifest.at for snapshot in self.snapshots()]
+        # If only a snapshot holds the newest checkpoint, the caller must take a full inventory.
         if not known or newest_first(known)[0] != newest_first(known + pinned)[0]:
             return None
         try:
@@ -386,6 +392,7 @@ def _next_poll_state(manifest: Manifest | None, after: str, listed: list[FileInf
     # The manifest may be newer than all listed ones, if it was committed during the poll.
     name = manifest_name(manifest.at)
     is_fallback = age_sort_key(manifest.at) < age_sort_key(newest_listed)
+    # A short listing is not enough if the newest checkpoint is unusable, or if the chosen one is outside its range.
     if is_fallback or name <= after:
         return _PollState(manifest, after, listed=None)
 

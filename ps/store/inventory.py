@@ -1,4 +1,8 @@
-"""An in-memory listing of a store's files, and queries on it that need no I/O."""
+"""An in-memory listing of a store's files, and queries on it that need no I/O.
+
+A file is identified by its shard and the cursor at which it ends. A merged block replaces several blocks. Its cursor is
+that of its last version, with the generation negated. A chain whose `base` is None starts from an empty shard.
+"""
 
 from __future__ import annotations
 

@@ -355,6 +355,7 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
 
         base = entry.read_optional_cursor()
         blocks = _read_run_length_cursors(entry)
+        # Without a base snapshot, the epoch -1 lets the first block have any epoch.
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         is_increasing = all(map(lt, epochs, epochs[1:]))
         if not is_increasing:
@@ -385,6 +386,7 @@ def _read_run_length_cursors(fields: FieldReader) -> tuple[Cursor, ...]:
     cursors: list[Cursor] = []
     for run in fields.read_entries("run of blocks", 3):
         epoch = run.read_int()
+        # A negative generation marks a merged block.
         generation = run.read_signed()
         count = run.read_int(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:

@@ -162,6 +162,7 @@ class Restorer:
 
         at = Cursor(newest, generation)
         while True:
+            # Warnings are held back, so that only those about the checkpoint that is finally used are reported.
             warnings: list[str] = []
             manifest = self._choose_checkpoint(wanted.epoch, damaged, warnings.append)
             self._check_compatible(manifest, specs, wanted.reset)

@@ -67,6 +67,7 @@ class StoreWriter:
         self._model = model
         self._description = description
         # The checkpoint files from which each shard would currently be restored.
+        # `_committed` holds those of the last commit. Compaction and restores change only `chains`.
         self.chains = self._committed = tuple(chains)
         self._lock = threading.Lock()
         self._clock = clock
@@ -93,6 +94,7 @@ class StoreWriter:
             self._lease.renew()
             crash_point("manifest.check_lease")
             self._lease.check()
+            # This raises FileMissingError if a file that is new since the last commit does not exist.
             self._location.sizes(_added_files(self._committed, chains))
 
             manifest = self._build_manifest(chains, written)

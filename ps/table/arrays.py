@@ -1,4 +1,9 @@
-"""Allocate a table's memory and scratch space, and prepare arrays for its kernels."""
+"""Allocate a table's memory and scratch space, and prepare arrays for its kernels.
+
+A row has `layout.stride` 32-bit words, and starts with its feature ID (fid). `words`, `meta` and `keys` are float32,
+uint32 and uint64 views of the same rows. `tags` and `rows` are two views of the hash index. `touched` marks the rows
+that changed in this epoch, `cut` tracks those that a seal is copying, and the `out_` arrays receive the copies.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
     counters[index.N_LINES] = index.FIRST_LINES
     counters[index.LOW_MASK] = index.FIRST_LINES - 1
     counters[index.STASH_AT] = stash_at
+    # The list of free rows is empty.
     counters[index.FREE_HEAD] = -1
 
     # `touched` has one bit for each row, and `cut` has CUT_WIDTH 8-byte words for every 64 rows.

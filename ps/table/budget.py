@@ -50,6 +50,8 @@ class MemoryBudget:
 
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""
+        # Eviction orders rows with equal event times by a stamp. Loaded rows have none yet (`unranked`), and this push
+        # needs a higher stamp than the last.
         for rows in self._evictable_rows:
             if rows.unranked:
                 rows.stamp_loaded_rows()

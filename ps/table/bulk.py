@@ -36,6 +36,11 @@ def apply_delta(rows: TableRows, change: TableDelta) -> None:
 
 
 def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
+    """Load saved rows and removals without marking them as changed.
+
+    fresh: Whether all IDs are unique and new to the table, so that they need no lookup.
+    Setting `unranked` makes the table give the loaded rows their eviction stamps later.
+    """
     check_delta(rows, change)
 
     # Loading is no change to publish, so the list of removed IDs is cut back to its current length.
@@ -46,6 +51,7 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
 
     state = change.state if rows.with_state else _NO_STATE
     if not fresh:
+        # This may free expired rows to make room, so the list is cut back again.
         upsert(rows, change.fids, change.weights, state, change.last_seen_s, mark=False)
         counters[index.REMOVED] = removal_count
         rows.unranked = rows.used_rows

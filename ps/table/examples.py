@@ -1,4 +1,8 @@
-"""Call the two kernels that train a table's rows one example at a time."""
+"""Call the two kernels that train a table's rows one example at a time.
+
+Kernels take an empty array in place of an absent argument. They write one prediction per step of plan_slate_steps().
+Without slates, `steps` is empty, and each example is one step. `scored` selects each example's prediction.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +90,7 @@ def kalman_kernel_args(
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields = examples.fields
+    # A row holds one linear weight, and then the embedding.
     dim = rows.layout.width - 1
     longest = _max_example_length(examples)
     order = plan_slate_steps(examples.slates, examples.offsets)
@@ -96,6 +101,7 @@ def kalman_kernel_args(
         removed = rows.reserve_removals(rows.max_removals(fids.size))
         lookups = _lookup_buffers(rows, row_scratch_length(longest, order.longest))
     else:
+        # The rows are already located, so the kernel needs no buffers for lookups or removals.
         table = rows.arrays._replace(words=placed.words), placed.layout
         removed = _NO_FIDS
         lookups = (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)

@@ -27,6 +27,7 @@ _FROZEN = _SlotSettings(ttl_s=None, learning_rate=0.0)
 def _hyperparameters(spec: TableSpec, learning_rate: float | None) -> F32:
     if spec.is_state_table:
         return np.zeros(HYPER_WIDTH, np.float32)
+    # A rate of 0 needs no hyperparameters of its own, because the kernels recognize the frozen policy by its number.
     if learning_rate:
         return spec.optimizer.with_learning_rate(learning_rate).hyperparameters()
     return spec.optimizer.hyperparameters()
@@ -43,6 +44,7 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
 
     ttls_s = [NEVER_S if settings.ttl_s is None else settings.ttl_s for settings in numbers]
     hyperparameters = [_hyperparameters(spec, settings.learning_rate) for settings in numbers]
+    # If no slot is frozen, -1 matches no policy number.
     frozen_policy = numbers.get(_FROZEN, -1)
     optimizer_kind = 0 if spec.is_state_table else spec.optimizer.kind
     return SlotPolicies(

@@ -1,4 +1,12 @@
-"""The row storage of one table, with its event clock, expiry and list of removed feature IDs."""
+"""The row storage of one table, with its event clock, expiry and list of removed feature IDs.
+
+A row has `layout.stride` 32-bit words, and starts with its feature ID (fid). `words`, `meta` and `keys` are float32,
+uint32 and uint64 views of the same rows. The word at `layout.epoch_at` is the row's *stamp*, which orders rows with
+equal event times for eviction. It is 0 for a loaded row that has no stamp yet, and FREE_EPOCH for a free row.
+
+The kernels keep their scalars in `arrays.counters`. For example, counters[REMOVED] is the number of entries in
+`removed`. A table without optimizer state (`with_state=False`) discards that list after each removal.
+"""
 
 from __future__ import annotations
 
@@ -186,6 +194,7 @@ class TableRows:
         row_layout = self.layout
         end = self.unranked
         self.unranked = max(end - 1 - _RANKED_WORDS // row_layout.stride, 0)
+        # Rows that train from now on must not rank below the loaded ones.
         self.epoch = max(self.epoch, _TOP_RANK)
 
         rows = self.arrays.words[
@@ -336,6 +345,7 @@ class TableRows:
         return drained
 
     def reserve_rows(self, count: int) -> None:
+        """Size the index for `count` rows. Only an empty index can be resized without moving entries."""
         counters = self.arrays.counters
         if len(self) > 0:
             return
@@ -356,5 +366,6 @@ class TableRows:
         """The bytes used by all rows ever allocated, the index and the change bitmaps."""
         lines = int(self.arrays.counters[index.N_LINES])
         rows_bytes = self.used_rows * self.layout.stride * _WORD_BYTES
+        # `touched` has one bit per row, and `cut` has three.
         bitmap_bytes = self.used_rows // 2
         return rows_bytes + lines * _LINE_BYTES + bitmap_bytes

@@ -106,6 +106,7 @@ def _count_changed_rows(rows: TableRows) -> int:
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
+    """Copy all rows. `with_overdue` includes those that have expired but are not yet freed, by using the time 0."""
     marks = np.zeros(_bitmap_words(rows.used_rows), dtype=np.uint64)
     clock_s = 0 if with_overdue else rows.clock_s
     count = delta.mark_live(rows.arrays, rows.layout, rows.policies, clock_s, marks)
@@ -115,6 +116,11 @@ def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
 
 
 def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
+    """Yield all rows in pieces, between which the table may change.
+
+    Each piece also lists the IDs that were removed in this epoch and are still absent, because an earlier piece may
+    hold them.
+    """
     stride = rows.layout.stride
     piece_rows = 1 + _PIECE_WORDS // stride
     for first in range(0, rows.used_rows, piece_rows):

@@ -49,6 +49,7 @@ class ExampleStepper:
         )
         self._kernel = compiled_for(learn_examples, self._train_args)
         self._prediction = self._train_args[_POSITION["probabilities"]]
+        # The kernel writes each ID's row number here, or -1 if the ID has no row.
         self._found_rows = self._train_args[_POSITION["rows"]][: example.fids.size]
 
         # A step ~0 only predicts, and a table that seems full creates no row.
@@ -57,6 +58,7 @@ class ExampleStepper:
         self._predict_args[_POSITION["capacity_rows"]] = -1
 
         self._removals = rows.max_removals(example.fids.size)
+        # No event time is negative, so the first step sets the clocks.
         self._now_s = -1
 
     def predict(self) -> float | None:

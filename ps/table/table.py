@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
 
+# A row starts with its feature ID, which takes two 32-bit words.
 KEY_WORDS = 2
 _COUNTERS = {
     "rows_admitted": index.ADMITTED,
@@ -181,6 +182,7 @@ class Table:
         """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
         rows = self._rows
         if len(rows) + fids.size > rows.capacity_rows and self.spec.on_full == "error":
+            # This raises TableFullError if too few rows have expired.
             rows.excess_rows(fids, max(now_s, rows.clock_s))
 
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
@@ -208,10 +210,13 @@ class Table:
 
         grads, counts = _flatten_gradients(gradients)
         policies = rows.admission_policies()
+        # Rows that are wider than the weights were trained on a worker's copy, and include optimizer state. Each
+        # becomes pushed + retention * current.
         has_state = grads.size > fids.size * self.spec.width
         retentions = gradients.projections if has_state else None
+        # If all retentions are 0, new rows can start as zeros. A closed table keeps its policies, which refuse new IDs.
         if retentions is not None and not (rows.is_closed or retentions.any()):
-            policies = self._zero_policies  # no initial weights are retained
+            policies = self._zero_policies
 
         arguments = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         capacity = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))

@@ -42,6 +42,7 @@ class ReceiptSender:
         self._prefix = uuid.uuid4().hex
         self._numbers = count()
         self._has_request_ids = self._accepts_receipts = True
+        # Each entry is a receipt, and whether its response was used. Only the sending thread pops entries.
         self._queue: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
         self._added = threading.Event()
         self._closed = threading.Event()
@@ -91,6 +92,7 @@ class ReceiptSender:
             while self._queue:
                 size = min(len(self._queue), _BATCH)
                 self._send_batch([self._queue.popleft() for _ in range(size)])
+                # Pause to let receipts accumulate, unless a full batch suggests a backlog.
                 if size < _BATCH:
                     self._closed.wait(self._pause_s)
 
@@ -102,6 +104,7 @@ class ReceiptSender:
 
         until_s = self._clock.monotonic_s() + _RETRY_S
         while self._clock.monotonic_s() < until_s:
+            # After close(), a batch gets one more attempt.
             is_last = self._closed.is_set()
             try:
                 response = self._report(request, timeout=_CALL_S, metadata=self._token.metadata)

@@ -35,6 +35,7 @@ class ServerList:
         self._refresh_s = refresh_s
         self._rotation_counter = count()
         self._changed = threading.Condition()
+        # refresh() takes the next number, and waits until a fetch that began after that has finished.
         self._refreshes_requested = 0
         self._refreshes_done = 0
         self._closed = False

@@ -146,6 +146,7 @@ class ServiceClient(CloseOnExit):
         """Wait for the response to a request from _start_call(), trying other servers if needed."""
         if begun.call is not None:
             try:
+                # Without hedging, the delay is the whole timeout.
                 response = self._wait_with_hedging(begun, self._hedge_after_s or self._timeout_s)
             except FAILOVER_ERRORS:
                 if self._remaining_s(begun.deadline_s) <= 0.0:
@@ -156,6 +157,11 @@ class ServiceClient(CloseOnExit):
         return self._try_each_server(begun.method, begun.request, begun.deadline_s)
 
     def _try_each_server(self, method: str, request: object, deadline_s: float) -> Any:
+        """Try all servers in rounds with a random backoff, and return the first response or raise the last failure.
+
+        Retries end at the deadline, at the limit of rounds unless the server list is outdated, or if a server is
+        overloaded and the retry budget is spent.
+        """
         rounds = 0
         while True:
             failure: PredictError = self._no_server_error()
@@ -163,6 +169,8 @@ class ServiceClient(CloseOnExit):
             servers = self._servers.round_robin()
             for server in servers:
                 try:
+                    # A hedged request takes its second server from the same iterator, so this loop then skips that
+                    # server.
                     response = self._call_server(server, servers, method, request, deadline_s)
                 except FAILOVER_ERRORS as error:
                     failure = error
@@ -211,6 +219,7 @@ class ServiceClient(CloseOnExit):
         """Return the timeout for one attempt on a server."""
         left_s = self._remaining_s(deadline_s)
         if not server.is_connected and len(self._servers) > 1:
+            # Leave half of the time for the other servers, but allow at least 10 ms if that much is left.
             left_s = min(left_s, max(left_s / 2, 0.01), _CONNECT_S)
         return left_s
 
@@ -240,6 +249,7 @@ class ServiceClient(CloseOnExit):
             try:
                 call = done.get(timeout=max(wait_s, 0.0))
             except queue.Empty:
+                # The hedging delay has passed. Later waits outlast the deadline, so the request is hedged only once.
                 wait_s = left_s + 1.0  # gRPC ends every call at its deadline
                 other = next(begun.others, None)
                 with suppress(NoReplicaError):

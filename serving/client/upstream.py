@@ -1,4 +1,8 @@
-"""The client's connection to one server: its gRPC channel, health watch and requests."""
+"""The client's connection to one server: its gRPC channel, health watch and requests.
+
+A *receipt* is an ID that is sent with a request. The client later reports whether it used the response, so that the
+server logs no impressions for abandoned or losing hedged requests.
+"""
 
 from __future__ import annotations
 
@@ -148,6 +152,7 @@ class Upstream:
         self._lock = threading.Lock()
         # Whether the server was connected and SERVING at the last health update.
         self.is_connected = False
+        # A failed server is avoided until it reports SERVING. `_skipped_until_s` avoids it for a limited time.
         self._has_failed = False
         self._skipped_until_s: float | None = None
         self._in_flight = 0
@@ -191,6 +196,7 @@ class Upstream:
         receipt, metadata = self._new_receipt_metadata(method)
         call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
         if self._receipts is not None and method in _LOGGED_METHODS:
+            # The request counts as in flight until its receipt is queued, so that retire() does not close too early.
             self._unsettled[call] = receipt
         else:
             call.add_done_callback(lambda _: self._end_request())
@@ -217,6 +223,7 @@ class Upstream:
         """Queue a report of whether a response was used. `used` is the response, or None if unused."""
         if self._receipts is None:
             return
+        # A request ID shows that the server logs impressions. A Recommend response counts only if it has items.
         if isinstance(used, pb.PredictResponse):
             self._receipts.record_response(used.request_id)
         elif used is not None and used.items:

@@ -87,6 +87,7 @@ class ExclusiveCreation:
             response = self._put_if_new(name, path, data)
             if response is _PutResult.EXISTS:
                 return True
+            # WRITTEN twice means that the store ignores the condition, and UNKNOWN_CONDITION twice that it rejects it.
             if response is before:
                 break
             before = response

@@ -79,6 +79,7 @@ class RemoteLocation(Location):
         listed: dict[str, int] = {}
         for folder, group in groupby(sorted(names), lambda name: name.rpartition("/")[0]):
             first, *others = group
+            # The listing starts after `first`, whose size is requested below, like that of any other unlisted name.
             if folder and len(others) >= _SIZES_PER_LISTING:
                 listed |= {info.name: info.size for info in self.list_after(folder, first)}
         unlisted = [name for name in names if name not in listed]

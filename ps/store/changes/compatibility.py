@@ -1,4 +1,8 @@
-"""Check whether a job is compatible with a store's checkpoints, and which stored rows it drops."""
+"""Check whether a job is compatible with a store's checkpoints, and which stored rows it drops.
+
+A slot is one feature's rows in a table. Tables whose names start with @ usually hold state instead of embeddings. The
+stored model is first converted to the job's labels (`relabeled`), so that only the remaining differences are reported.
+"""
 
 from __future__ import annotations
 
@@ -205,6 +209,7 @@ def dropped_raw_id_slots(
 def _dense_differences(
     stored: DenseDescription, job: DenseDescription, names: PartNames
 ) -> list[str]:
+    # A stacked regression can be adapted to any inputs.
     if stored.optimizer == job.optimizer == REGRESSION:
         return []
 
@@ -216,6 +221,7 @@ def _dense_differences(
     shape = _Property("shape", list(job.shape), list(stored.shape))
     optimizer = _Property("optimizer", job.optimizer, stored.optimizer)
     state = _Property("optimizer state", job.state_size, stored.state_size, is_derived=True)
+    # An adaptable variable may change its shape, and the size of its optimizer state then changes too.
     if not fits:
         return _describe_mismatches(shape, optimizer, state)
     if has_same_shape:

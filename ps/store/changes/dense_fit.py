@@ -7,6 +7,11 @@ Weights for a new embedding feature get the usual initialization, because they w
 Weights for a new numeric feature start at zero, because its values may be large.
 
 A stacked regression keeps the terms of its remaining inputs, whether features or labels changed them.
+
+A Move names a variable's stored source (None for a new variable), and pairs new with stored indexes on each axis. For
+example, if the parts [(a, 2), (b, 1)] become [(b, 1), (c, 1), (a, 2)], the new indexes [0, 2, 3] take the stored
+indexes [2, 0, 1], and index 1 keeps its initial value. A changed PyTorch module supplies its own moves, and `shifts` to
+add to stored weights before they move.
 """
 
 from __future__ import annotations
@@ -96,6 +101,8 @@ class DenseFit:
         self._names = names
         self._seed = specs[0].seed if specs else 0
 
+        # The spec and move of each variable to adapt. `held=None` makes the spec describe the whole variable, not a
+        # slice.
         self._fits: dict[str, tuple[DenseSpec, Move]] = {}
         self._regressions: dict[str, _RegressionMove] = {}
         for spec in (variable for shard in specs for variable in shard.dense):
@@ -115,6 +122,7 @@ class DenseFit:
         if axes is None:
             return
         is_in_place = all(map(_is_identity_mapping, stored.shape, spec.shape, axes))
+        # The migration returns its argument if it has nothing to change.
         needs_migration = migrate_dense_description(spec.name, stored) is not stored
         if needs_migration or not is_in_place:
             self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, zeroed=[])
@@ -191,6 +199,8 @@ class DenseFit:
             for axis, indexes in move.zeroed:
                 initial.swapaxes(0, axis)[indexes] *= _NEARLY_ZERO
 
+        # Initialize the variable twice, with and without random weights. Numeric inputs take their weights and
+        # optimizer state from the second copy.
         variable = DenseStore([spec], self._seed).export()[spec.name]
         zeroed = DenseStore([replace(spec, init_scale=None)], self._seed).export()[spec.name]
         for axis, parts in enumerate(spec.parts):

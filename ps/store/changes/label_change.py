@@ -78,6 +78,8 @@ def redefined_labels(stored: ModelDescription, job: ModelDescription) -> dict[st
         before = stored.targets_by_label[stored_name]
         now = job.targets_by_label[name]
         # Compare conditions by their stored names, and ignore the keys that the checkpoint lacks.
+        # `given` names the label on which this one is conditional. "" stands for a new label, and matches no stored
+        # one.
         if now.given is not None:
             now = now._replace(given=kept.get(now.given, ""))
         if before.column is None:

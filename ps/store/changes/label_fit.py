@@ -1,4 +1,7 @@
-"""Convert a checkpoint's dense variables and rows to a job's labels, as ps.store.changes.label_plan describes."""
+"""Convert a checkpoint's dense variables and rows to a job's labels, as ps.store.changes.label_plan describes.
+
+`sources` gives the stored index of each of the job's labels or columns, or None for a new one.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,12 @@ def _copy_columns(stored: F32, out: F32, sources: Sources) -> None:
 
 
 def _move_statistics(stored: F32, sources: Sources, shape: tuple[int, ...]) -> F32:
-    """Return the running statistics of the job's labels. A new label has a count of zero."""
+    """Return the running statistics of the job's labels. A new label has a count of zero.
+
+    Each label has a row of STATISTICS_PER_LABEL values, which starts with its count and mean. A single binary label
+    instead stores its count and rate = (count * mean + _PRIOR_LABEL) / (count + 1), which is converted from and to such
+    a row.
+    """
     if stored.shape == _BASE_RATE_SHAPE:
         count, rate = stored.tolist()
         mean = (rate * (count + 1) - _PRIOR_LABEL) / count if count else 0.0

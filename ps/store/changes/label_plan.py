@@ -125,6 +125,8 @@ def plan_labels(
 
     dense = {}
     variables = {}
+    # `dense` describes every variable that remains, and `variables` only those to convert: the label statistics and the
+    # renamed ones. A new name of None drops a variable.
     for source, stored_variable in stored.dense.items():
         name = new_names.get(source, source)
         if name is None or source in reset:
@@ -272,6 +274,7 @@ def _move_columns(
     now = job.tables[table]
 
     if table == PAIRS:
+        # These are the stored positions of the job's labels that have pair counts.
         counted = [sources[position] for position in _paired_labels(job)]
         return _move_pair_counts(before, now, _paired_labels(stored), counted)
     if table in stored.state_tables:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.table.spec import TableSpec
 
+# The top 16 bits of a feature ID are its slot, the number of its feature.
 _SLOT_SHIFT = np.uint64(48)
 
 
@@ -118,6 +119,7 @@ class ResetFilter:
             from trilith.ps.optimizers.initial_state import initial_state
             from trilith.ps.table.table import Table
 
+            # An empty table returns the initial weights for each ID.
             weights = Table(spec, seed=self._seed).pull(rows.fids)
             rows = replace(rows, weights=weights, state=initial_state(spec.optimizer, weights))
 
@@ -160,7 +162,7 @@ class ResetFilter:
     ) -> list[Block]:
         """Convert the per-shard headers of a checkpoint, splitting large dense variables `shards` ways.
 
-        The first returned header holds all dense variables and slices.
+        The result has one header for each stored one, in order. The first holds all dense variables and slices.
         """
         if not stored:
             return []
@@ -196,6 +198,8 @@ def build_reset_filter(
         return ResetFilter(dropped)
 
     job = describe_model(specs)
+    # The IDs of a scorer's tables are the recommender's catalog. A reset therefore keeps them, and renews only the
+    # weights.
     renewed = scorer_tables(stored, job) & dropped if resumes else set()
     if renewed:
         dropped = (dropped - renewed) | _outdated_slots(stored, job, renewed)

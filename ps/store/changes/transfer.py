@@ -3,6 +3,9 @@
 Weights are copied per feature, with their optimizer state if the optimizer is the same. Incompatible parts
 are reset and reported. Stream state (positions, clocks, statistics and admission counts) is copied only for a
 job that resumes the same stream.
+
+`resumes` is True for such a job. A slot is one feature's rows in a table, and a feature's `reset_name` is its
+TABLE.SLOT. A stacked regression is a dense variable whose inputs include the label counts in the table PAIRS.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ def transfer_differences(
                 f"a row has {job_table.width} weights in the job, {table.width} in the store"
             )
         else:
+            # A slot is not listed again if its feature is already listed or reset.
             reported = expand_reset_names(stored, {*left_out, *restarted, *reset})
             removed_slots = sorted(table.slots.keys() - job_table.slots.keys())
             left_out += [
@@ -225,6 +229,7 @@ class TransferFilter(ResetFilter):
         )
         self._model = specs[0].model
         self._resumes = resumes
+        # State tables belong to the old stream, except for those with the original strings of IDs.
         state = frozenset[str]() if resumes else manifest.description.state_tables
         self._excluded_tables = state.difference(filter_name_tables(state))
         job = describe_model(specs)
@@ -245,6 +250,7 @@ class TransferFilter(ResetFilter):
         self._reset_filter = build_reset_filter(manifest, specs, dropped)
 
         renewed = transfer_differences(manifest.description, job, reset).new_state
+        # The new optimizer of each table and variable that keeps its weights, but needs new optimizer state.
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
             self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in renewed}

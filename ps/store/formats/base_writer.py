@@ -132,6 +132,7 @@ class BaseWriter:
         return self.written_bytes
 
     def _end_table(self) -> None:
+        # A table's sections must cover all buckets, so an empty section covers any that remain.
         table = self._footer.tables.get(self._table)
         if table is not None and (not table.sections or table.sections[-1].end_bucket < BUCKETS):
             self.write_section(BUCKETS)

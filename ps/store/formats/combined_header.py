@@ -83,6 +83,7 @@ def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
     )
 
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
+    # A threshold above NARROW_CEILING selects wide cells.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
     merged = AdmissionFilter(
         {0: AdmitAfter(occurrences)}, remembered_fids=first.total_lines * KEYS_PER_LINE

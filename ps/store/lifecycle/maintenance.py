@@ -87,6 +87,7 @@ class StoreUsage:
                     checkpoints.add(at)
 
         with self._usage_lock:
+            # These checkpoints were committed during the listing, which missed their manifests.
             late = {at: size for at, size in self._added_since.items() if at not in checkpoints}
             self._checkpoints = checkpoints | late.keys()
             # A checkpoint's blocks appear before its manifest.
@@ -152,6 +153,9 @@ class Maintenance:
 
     stored: The store's checkpoint count and size. compacting: Whether a compaction is running.
     restored: A checkpoint to keep until the next is written. writing_since: This process's first lease token.
+
+    `_lock` is held during each operation. `_pins_lock` makes pinning and the choice of checkpoints to delete atomic: a
+    checkpoint is either pinned first and kept, or listed in `_deleting` first, and then cannot be pinned.
     """
 
     def __init__(
@@ -190,6 +194,7 @@ class Maintenance:
         self._pins: list[Callable[[], Iterable[Cursor | None]]] = []
         self._deleting: tuple[Cursor, ...] = ()
 
+        # The last checkpoint that this run has committed, or None before its first.
         self._last_manifest: Manifest | None = None
         self._checkpoints_since_prune = 0
         self._bytes_since_base = 0
@@ -452,6 +457,8 @@ class Maintenance:
             if shard.chain.blocks
         ]
 
+        # Merging blocks avoids rewriting the model. It suffices if the model is not small, little has changed, and
+        # every chain shrinks to at most half of the length that triggers a compaction.
         total_bytes = self._base_bytes + self._bytes_since_base
         needs_new_bases = (
             total_bytes < policy.compact_least_bytes or self._has_enough_update_bytes()

@@ -1,4 +1,8 @@
-"""Apply the retention policy: choose the checkpoints and files to delete, and delete them crash-safely."""
+"""Apply the retention policy: choose the checkpoints and files to delete, and delete them crash-safely.
+
+A file is *reachable* if a kept checkpoint lists it. `order` always lists checkpoints newest first, and a *rank* is an
+index into it. The *history* is a set of older checkpoints at growing intervals, which are kept for rollbacks.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +103,7 @@ def plan_pruning(
         history_of = partial(_thin_out_checkpoints, history_s=limits.history_s)
         kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
         reachable = reachable_files(inventory, kept)
+    # A checkpoint that exists only inside a snapshot has no manifest file to delete.
     dropped = [
         at for at in inventory.manifests if at not in kept and at in inventory.manifest_files
     ]
@@ -165,6 +170,7 @@ def prune(
 
     crash_point("prune.plan_again")
     inventory = catalog.take_inventory()
+    # A policy without limits keeps every remaining checkpoint, so this plan only finds the unreachable files.
     unneeded = plan_pruning(
         inventory,
         KeepSection.only(),
@@ -291,6 +297,7 @@ def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) ->
     oldest_rank = min(within_history, len(order) - 1)
     ranks = [oldest_rank]
     for rank in range(oldest_rank - 1, 0, -1):
+        # Dropping this checkpoint would leave a gap from its newer neighbor to the one that was kept last.
         newer_age_us = ages_us[rank - 1]
         gap_if_dropped_us = ages_us[ranks[-1]] - newer_age_us
         if gap_if_dropped_us > min(newer_age_us, longest_us):

@@ -92,6 +92,7 @@ def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
 
 def _drop_longer_chains(order: Sequence[Manifest]) -> list[Manifest]:
     """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
+    # The order is newest first, so the last entry of each key, which wins, is the oldest.
     oldest_by_bases = {_base_ids(manifest): manifest for manifest in order}
     newest = order[0]
 
@@ -107,6 +108,8 @@ def _drop_longer_chains(order: Sequence[Manifest]) -> list[Manifest]:
 
 def _most_redundant_index(ages_us: Sequence[int]) -> int:
     """Return the index of the age whose neighbors are closest in ratio. The oldest is chosen last."""
+    # Entry i compares the ages i + 1 and i - 1. The ages [1, 2, 3, 12] give the ratios [2, 3, 6], and the oldest has
+    # none. The first age has the newest checkpoint as its neighbor, whose age of 0 counts as 1.
     newer_us = [0, *ages_us]
     ratios = [older / max(newer, 1) for newer, older in zip(newer_us, ages_us[1:], strict=False)]
     return ratios.index(min(ratios)) if ratios else 0

@@ -1,4 +1,8 @@
-"""Merge a shard's incremental files into a new base snapshot, or into fewer files, during training."""
+"""Merge a shard's incremental files into a new base snapshot, or into fewer files, during training.
+
+A chain lists each block by its cursor. A merged block has the cursor of its last version with the generation negated,
+which gives its file another name. block_end_version() undoes the negation.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +80,7 @@ def group_blocks_to_merge(
         is_worth_rewriting = not is_merged or size <= 2 * run_bytes
         fits = run_bytes + size <= most_bytes
         # A merged block's cursor equals no leader's generation, so no block joins a run that it would end.
+        # runs[0] holds only the last block, and runs[-1][0] is the newest block of the run that is being built.
         is_run_open = len(runs) > 1 and version.generation == runs[-1][0].generation
 
         if not (is_run_open and fits and is_worth_rewriting):
@@ -100,6 +105,7 @@ def merge_runs(
                 is_merged = read_block(location, shard, at).previous_cursor == block.previous_cursor
             except FileMissingError:
                 location.write(block_name(shard, at), iter_encoded_chunks(block))
+        # If the existing file covers another run, the chain keeps the unmerged blocks.
         blocks += [at] if is_merged else run
     return tuple(blocks)
 

@@ -4,6 +4,10 @@ The incremental blocks' changes are first collected by feature ID (ps.block.merg
 section of the old snapshots in turn. A section that grows too large is split by hash bucket. If the changes
 do not fit in memory, the blocks are read in several passes, but the snapshot is still written once,
 sequentially.
+
+A *section* holds one table's rows for a range of buckets. A `_Piece` is the plan for one new section, and a *window* is
+the list of those that one pass writes. If there are several passes, the first scan collects only the changed IDs, in
+change sets of width 0, to size the windows.
 """
 
 from __future__ import annotations
@@ -50,6 +54,8 @@ class Overlay:
 
     def __init__(self, changes: ChangeSet) -> None:
         self._changes = changes
+        # The changes of bucket b are the entries _order[_starts[b] : _starts[b + 1]]. The arrays after that are scratch
+        # space.
         self._order, self._starts = changes.group_by_bucket()
         self._new = empty_delta(changes.width, changes.state_width)
         self._matched = np.empty((2, 1), dtype=np.int64)
@@ -103,7 +109,10 @@ Shapes = dict[str, tuple[int, int]]
 
 @dataclass(slots=True)
 class RebaseSource:
-    """An old shard's checkpoint files, and the hash buckets [first_bucket, end_bucket) to copy from them."""
+    """An old shard's checkpoint files, and the hash buckets [first_bucket, end_bucket) to copy from them.
+
+    _scan_blocks() fills in `header`, the merged header of the files, and `changes`, the changed rows by table.
+    """
 
     chain: ChainReader
     first_bucket: int = 0
@@ -230,6 +239,8 @@ def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[
             changes_before = np.zeros(BUCKETS + 1, dtype=np.int64)
             if table in source.changes:
                 changes_before = source.changes[table].group_by_bucket()[1]
+            # Each entry is (first bucket, end bucket, rows). A table without a base snapshot counts as one empty
+            # section.
             old_sections = [(0, BUCKETS, 0)]
             if base is not None and table in base.tables:
                 old_sections = [
@@ -323,6 +334,8 @@ def _write_sections(
 
         by_bucket = None
         for piece in group:
+            # The raw bytes can be copied if no row has changed. convert() returns its argument if it has nothing to
+            # convert.
             can_copy = piece.is_whole and not overlay.count_changed(piece.buckets)
             if can_copy and section is not None and old_rows is section.rows:
                 writer.copy_section(piece.end_bucket, section)
@@ -337,6 +350,7 @@ def _write_sections(
                 writer.write_section(piece.end_bucket, *overlay.apply_to(part, piece.buckets))
             on_section(writer.written_bytes)
 
+        # Advance only now, because the reader then reuses this section's buffer.
         if section is not None:
             next_section = next(old_sections, None)
 

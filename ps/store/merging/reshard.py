@@ -51,6 +51,7 @@ def reshard_bases(
     if shards != len(manifest.shards):
         manifest.check_aligned()
 
+    # All files of one generation must have the same model fingerprint. Each reader checks and extends this map.
     known_models = {manifest.at.generation: manifest.model}
     reads = [
         StoreTask("reading", chain.shard, partial(_read_shard_summary, chain, known_models, source))
@@ -59,6 +60,7 @@ def reshard_bases(
     summaries = run_tasks(location, reads)
     # If two shards disagree about the model of a generation, the task that reads the later one raises.
     models = dict(pair for summary in reversed(summaries) for pair in summary.models.items())
+    # The result has one header per old shard, in order. `shards` only decides how dense variables are sliced.
     headers = reset_filter.convert_headers(
         [summary.header for summary in summaries], manifest, shards
     )

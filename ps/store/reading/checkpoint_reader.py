@@ -60,6 +60,8 @@ class ChainReader:
             size = self._block_sizes[block_name(self.chain.shard, at)]
             head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read, size)
             changed = merge_dense_deltas(dense, self._validate_block(head, number).dense)
+            # A delta with `indexes` is partial. It is still partial after the merge only if there was no value to apply
+            # it to.
             if any(delta.indexes is not None for delta in changed.values()):
                 name = block_name(self.chain.shard, at)
                 raise CorruptFileError(name, "changes a dense variable that no earlier file holds")

@@ -38,7 +38,12 @@ _WIDE_GROUP = 3
 
 
 def estimate_occurrences(state: FilterDelta, fid: int) -> int:
-    """Estimate a feature ID's recent occurrences from a saved admission filter, as the kernel sketch_count() does."""
+    """Estimate a feature ID's recent occurrences from a saved admission filter, as the kernel sketch_count() does.
+
+    The filter is a count-min sketch, and `state.lines` holds the sorted numbers of its saved lines. A line consists of
+    its period (int64), a half with the counts of that period, and a half with those of the period before. A half has
+    _GROUPS groups of cells, and a cell has two bytes if the filter is `wide`, or else one.
+    """
     # The low half of the hash selects a line of the sketch.
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)

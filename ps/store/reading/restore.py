@@ -1,4 +1,9 @@
-"""Restore any number of shards from a checkpoint's files."""
+"""Restore any number of shards from a checkpoint's files.
+
+The reset filter drops the parts that the job resets, and converts the others to the job's model. `name in reset_filter`
+means that a whole table is dropped. A header is a shard's state without its rows. `models` maps generations to model
+fingerprints, so that the readers can reject another model's files.
+"""
 
 from __future__ import annotations
 
@@ -134,6 +139,7 @@ def _restore_from_chain(
         wanted = [name for name in base.tables if name not in reset_filter]
         rows = {name: base.tables[name].row_count for name in wanted}
         shard.reserve_rows(rows)
+        # The thread takes the page faults ahead of the loading. It changes no contents, so the two need no lock.
         with ThreadPoolExecutor(1, thread_name_prefix="commit-memory") as thread:
             committed = thread.submit(shard.preallocate_memory, rows)
             for loaded in base.sections(tables=wanted):
@@ -203,6 +209,9 @@ class _Resharding:
             if header is not None:
                 stored[old_buckets] = header
 
+        # The result has one header per stored header, in the same order. The count only decides how dense variables are
+        # sliced. Each new shard then takes its own variables, and the admission filters of the old shards that it
+        # overlaps.
         headers = self._reset_filter.convert_headers(
             [*stored.values()], self._manifest, self._count
         )

@@ -197,6 +197,7 @@ class _Verification:
     def verify_retired_file(self, name: str) -> None:
         if name not in {info.name for info in self.location.list(RETIRED)}:
             self.problems[name] = "is missing"
+        # Offsets refer to this file by a pseudo-partition with its name, so these offsets make the loader read it.
         self._run_check(name, partial(load_retired_offsets, self.location, {name: 0}))
 
     def checkpoint_state(self, manifest: Manifest) -> CheckpointState:
@@ -213,6 +214,7 @@ class _Verification:
 
         damaged = {*self.problems, *(problem.name for problem in faults)}
         whole = not faults or self.inventory.manifest_avoiding_damage(manifest, damaged) is not None
+        # No other file can replace the file of retired offsets, which holds the offsets of deleted input files.
         whole &= damaged.isdisjoint(retired_offset_files(manifest.positions))
         return CheckpointState(manifest.at, whole, tuple(faults))
 

@@ -79,7 +79,7 @@ def acquire_lease(
     A crash after step 4 leaves a lease whose process is dead. Raises StoreInUseError, ForeignFileError or
     StoreUnavailableError.
 
-    lease_s: The lease's duration. above: A value that the token must exceed (Catalog.newest_cursor()).
+    lease_s: The lease's duration. above: A value that the token must exceed (CheckpointCatalog.newest_cursor()).
     is_current: Returns False once a successor may have been started. It is called between steps 3 and 4, so a
         successor's lease either makes step 4 or 5 fail, or comes later and wins.
     """
@@ -122,6 +122,7 @@ def _claim_next_lease(
     for _ in range(_ATTEMPTS):
         crash_point("lease.read")
         newest, record = newest_lease(location)
+        # The nonce is a random ID by which a process recognizes its own records.
         is_ours = record is not None and record.holder.nonce == holder.nonce
         now_us = clock.now_us()
         may_replace = is_ours or takeover
@@ -275,6 +276,8 @@ class StoreLease(Lease):
     """A thread-safe write lock on a checkpoint store, which a job holds for as long as its process runs.
 
     next_fencing_token() increments the lock's fencing token, and writes use the newest token.
+
+    It forwards every call to `_newest` under a lock, and uses none of the attributes of its base class.
     """
 
     def __init__(

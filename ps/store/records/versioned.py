@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# A version's high bits are the writer's term, and its low 32 bits count that writer's changes.
 _CHANGES_PER_TERM = 1 << 32
 # A writer may delete the listed file before it is read.
 _ATTEMPTS = 20
