@@ -330,6 +330,7 @@ def concatenate_slates(parts: Sequence[I64]) -> I64:
     renumbered = []
     first = 0
     for slates in parts:
+        # A slate's first position in sorted order is below len(slates). For example, [7, 7, 3] becomes [1, 1, 0].
         renumbered.append(first + np.sort(slates).searchsorted(slates))
         first += len(slates)
     return np.concatenate(renumbered)

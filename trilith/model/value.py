@@ -36,6 +36,8 @@ class ValueFormula(NamedTuple):
         the negative terms of the row baselines[i]. Rows with the same baseline keep their order.
         """
         terms = self._terms(predictions).astype(np.float64)
+        # A negative term adds its full size to the unit, and a positive term adds _LEAST_SHARE of it. arcsinh(x) is
+        # about x near 0, and about log(2 x) for a large x.
         units = np.maximum(-terms, _LEAST_SHARE * terms).sum(axis=1)[baselines] + 1e-30
         return np.asarray(np.arcsinh(terms.sum(axis=1) / units), np.float32)
 

@@ -46,6 +46,9 @@ class SharedProduct:
     If a field has few distinct IDs in the batch, each of its rows is multiplied once, and the result is added
     to every example with that ID. Such fields are left out of x, and the rest is one matrix product. The
     choice depends only on the batch.
+
+    A *share* is the product of one distinct embedding and its field's part of the weight matrix. The shares of all
+    such fields are stacked in one matrix. For each batch, call assign_columns() before forward() and backward().
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, lead: int, scratch: Scratch) -> None:
@@ -101,6 +104,7 @@ class SharedProduct:
                 vectors = inputs.rows[table][rows, self._lead :]
                 shares = slice(begin, begin + distinct)
                 self._shared.append(_SharedField(table, rows, vectors, lines, shares))
+                # Table row `first` has the share number `begin`, so this is the number of each example's share.
                 places.append(field_rows + (begin - first))
                 begin += distinct
         if not places:
@@ -112,6 +116,7 @@ class SharedProduct:
             is_in_x[field.lines] = False
         self._unshared_inputs = np.flatnonzero(is_in_x)
 
+        # The remaining fields move left. With dim 4 and the second of three fields left out, this gives [0, -1, 4].
         has_columns = is_in_x[self._field_offsets]
         columns = np.full_like(self._field_offsets, -1)
         columns[has_columns] = self._field_offsets[: np.count_nonzero(has_columns)]
@@ -164,6 +169,7 @@ class SharedProduct:
         lead = self._lead
         column = self._field_offsets[:1]
         for field, gradient in zip(self._shared, self._shared_gradients, strict=True):
+            # Each row counts as an example with one field, in column 0, whose linear weight gets no gradient.
             rows = np.arange(field.rows.start, field.rows.stop)
             zeros = np.zeros(len(gradient), np.float32)
             out = grads[field.table].reshape(-1)

@@ -1,4 +1,9 @@
-"""The candidate source for the categorical and multi-valued attributes of items."""
+"""The candidate source for the categorical and multi-valued attributes of items.
+
+Items and values are given as identities, which are the low 48 bits of their feature IDs. Each value has two stored
+lists: its newest items and its most popular ones. A request takes candidates from the lists of the values that weigh
+most in its user's history. SPANS names the three weightings of that history.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +65,7 @@ class AttributeReader:
     """Reads the stored values of all categorical and multi-valued `attributes` at once. Thread-safe."""
 
     def __init__(self, state: RecommenderState) -> None:
+        # An attribute with a `span` of dense inputs is a vector, which another source handles.
         self.attributes = [attribute for attribute in state.attributes if attribute.span is None]
         self.salts = np.array([attribute.salt for attribute in self.attributes], np.int64)
         self._has_many = np.array([attribute.has_many for attribute in self.attributes], np.bool_)
@@ -83,6 +89,7 @@ class AttributeReader:
         singles = rows.get(Attributes.table, _NO_ROWS).view(np.uint32)
         lists = rows.get(AttributeLists.table, _NO_ROWS).view(np.uint32)
 
+        # This is an upper bound: a single row has at most one value, and each value of a list takes two words.
         values = np.empty(len(singles) + lists.size // 2, np.int64)
         kernels.decode_values(singles, lists, self._has_many, MISSING_IDENTITY, values, offsets)
         return AttributeValues(values[: offsets.item(-1)], offsets)
@@ -101,7 +108,13 @@ class SharedAttributes(ValueSource):
         self._reader = AttributeReader(state)
         self._attributes = self._reader.attributes
         self.inputs = tuple(
-            RankerInput(f"overlap with {span}\t{attribute.name}", 0.03, -3, 2, is_optional=True)
+            RankerInput(
+                f"overlap with {span}\t{attribute.name}",
+                floor=0.03,
+                middle=-3,
+                scale=2,
+                is_optional=True,
+            )
             for attribute in self._attributes
             for span in SPANS
         )
@@ -134,6 +147,7 @@ class SharedAttributes(ValueSource):
             scratch_tastes=np.empty(size * kernels.TASTES),
         )
 
+        # The kernel writes the weights of each request's most liked values, and the identities of their two lists.
         liked = np.empty((len(places), len(self._attributes), LIKED_VALUES), np.float32)
         lists = np.empty(2 * liked.size, np.int64)
         kernels.write_liked_lists(*histories, self._reader.salts, liked, lists)

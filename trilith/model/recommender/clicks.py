@@ -76,6 +76,8 @@ class ClickModel:
         number_prefix = _NAME_PREFIX + NUMBER_INPUT_PREFIX
         numbers = tuple(column for column in linear if self.names[column].startswith(number_prefix))
         optimizer = FeedRegression(len(linear), linear, _STUMPS, numbers=numbers)
+        # The variable has rows for the intercept and the formula's logit, for each input, and for each stump. Their
+        # names let the rows keep their weights when the job's features change.
         parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
         return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
 
@@ -92,6 +94,7 @@ class ClickModel:
 
         # A ranker that has trained on the feed's own clicks has learned what the feed shows. So its score is
         # weighted by the share of the events that happened outside the feed.
+        # The last outcome is that of all items, and the last total is the count without decay.
         all_clicks = listed.outcomes.clicks.item(-1)
         all_events = listed.totals.item(-1)
         trust = max(1 - (all_clicks + 1) / (all_events + 1), 0.0)

@@ -27,6 +27,7 @@ _DROPPED_BITS = np.array([22, 19, 16], np.uint32)
 
 def counted_values(batch: Batch, feature: ItemAttribute) -> FidColumn:
     """Return each example's distinct values of a feature, or the buckets of its number or vector."""
+    # `span` is the range of a feature's dense inputs, which IDs lack. With a span, `has_many` marks a vector.
     if feature.span is None:
         return distinct_values_per_row(batch.columns[feature.name])
     numbers = batch.dense[:, slice(*feature.span)]

@@ -7,6 +7,9 @@
 @clicked     one row for each pair of a user and a clicked item. A feed uses its table @seen instead.
 
 A @views row is laid out like a @users row, and an @outcomes row like two @items rows (model.recommender.tables).
+
+Each half of an @outcomes row thus holds these float64 values: the first time plus 1 (FIRST, which is 0 in an empty
+row), the latest time, and from COUNTS on, one count for each half-life. The last count does not decay.
 """
 
 from __future__ import annotations
@@ -290,6 +293,8 @@ class Exposure:
         is_new = arrived == 0
         is_new[places[arrived[places] == shown.event_ts_us / _US_PER_S + 1]] = True
         new = np.flatnonzero(is_new & ~is_anonymous(items))
+        # New items are listed in order of appearance. A page stores each identity plus 1, because 0 marks an unused
+        # entry.
         new = new[np.argsort(first[new])]
         listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
 

@@ -1,4 +1,12 @@
-"""The candidate sources of a feed, which read its impressions. Only the click model gets their inputs."""
+"""The candidate sources of a feed, which read its impressions. Only the click model gets their inputs.
+
+The click model predicts a click from the sources' inputs. A source's write_features() fills one row of `out` for each
+of its _click_inputs(), in that order, with one column for each candidate. It returns each candidate's *support*, and
+the source with the most support supplies the reason that is reported for the item.
+Items are given as identities, which are the low 48 bits of their feature IDs. The last row of any `outcomes` has the
+views and clicks of all items. `listed.totals` has the event counts of all items, from the shortest half-life at index
+COUNTS to the count without decay at index -1.
+"""
 
 from __future__ import annotations
 
@@ -133,6 +141,8 @@ class HighCtrItems(FeedSource):
         clicked = np.flatnonzero(outcomes.clicks[:-1] > 0)
         scores = self.list_scores(outcomes.clicks[clicked], clicked, outcomes)
         items = fids_to_values(feedback.items[clicked])
+        # Even and odd identities have separate lists. A list stores each identity plus 1, because 0 marks an unused
+        # entry.
         lists = self.state.high_ctr_list_keys[items % 2]
         return {PROMISING: StateUpdate(lists, pack_entries(items + 1, scores))}
 
@@ -226,6 +236,7 @@ class IgnoredViews(FeedSource):
         # An item that the user has clicked can be a candidate only if users repeat items.
         clicks = np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
+            # List each history entry by its request and position, and copy its event count to the matching candidate.
             owners, ages = np.nonzero(requests.items >= 0)
             had, candidates = listed.find(owners, requests.items[owners, ages])
             clicks[candidates] = requests.counts[owners[had], ages[had]]
@@ -326,6 +337,7 @@ class Affinities(FeedSource):
         stored = FidColumn(listed.values.values.view(np.uint64), listed.values.offsets)
         size = len(listed.distinct)
 
+        # `stored` has `size` consecutive lists for each attribute that is no vector. Only a vector has a `span`.
         columns = []
         begin = 0
         for attribute in self.attributes:

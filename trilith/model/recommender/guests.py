@@ -1,4 +1,11 @@
-"""Log events under a guest's anonymous ID, and move them to the user at login (docs/design/retrieval.md#cold-start)."""
+"""Log events under a guest's anonymous ID, and move them to the user at login (docs/design/retrieval.md#cold-start).
+
+A history is a row of uint32 words: the number of events (HISTORY_EVENTS), the number of entries (HISTORY_USED), and
+from HISTORY_HEAD on, ENTRY words for each distinct item, newest first. An entry has a time, the low 32 bits of the
+item's 48-bit identity, and a packed word with the high bits, an event count and a weight.
+Unless users repeat items, a login must also mark all of the guest's items as seen by the user. The history has only
+the latest ones, and the table @seen cannot be listed. So a guest also has a *trail*, with one numbered row per event.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +127,7 @@ def login_changes(
     assert batch.labels is not None  # noqa: S101  # it is a training batch
     owners, guest_rows, goes_to_user = event_owners(users, guests)
     distinct_guests, first = np.unique(guests[guest_rows], return_index=True)
+    # A guest logs in during this batch exactly if its first record goes to a user.
     logs_in = goes_to_user[first]
 
     pulled = pull({USERS: distinct_guests, LOGINS: distinct_guests[logs_in]})
@@ -132,6 +140,7 @@ def login_changes(
     is_replay = (receipts[:, :LOGIN_TAG_WORDS] == tag).all(axis=1)
     histories = np.where(is_replay[:, None], receipts[:, LOGIN_TAG_WORDS:], stored[logs_in])
 
+    # `stored` has a row for each distinct guest, and `histories` for each that logs in. Only nonempty ones move.
     has_history = histories[:, HISTORY_USED] > 0
     from_guests = distinct_guests[logs_in][has_history]
     to_users = owners[guest_rows[first]][logs_in][has_history]
@@ -182,6 +191,7 @@ def guest_items(
     counts = np.minimum(events, _MOST_EVENTS)
     trail_owners = np.repeat(np.arange(len(guests)), counts)
     numbers = np.arange(len(trail_owners)) + (events - np.cumsum(counts))[trail_owners]
+    # A row holds an identity plus 1, so a missing row gives the item -1.
     rows = pull({TRAILS: state.seen_item_keys(guests[trail_owners], numbers)})[TRAILS]
     trail_items = rows.view(np.int64)[:, 0] - 1
 
@@ -204,7 +214,11 @@ def _flatten_histories(histories: U32) -> tuple[I64, U32]:
 
 
 def guest_history_transfers(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
-    """Return the entries for MoveHistories that move the guests' histories (uint32) to the users."""
+    """Return the entries for MoveHistories that move the guests' histories (uint32) to the users.
+
+    In place of its packed word, an entry may have a command. REMOVE deletes the entry from the guest's history, and
+    COUNT adds the entry's word 0 to the user's number of events.
+    """
     owners, entries = _flatten_histories(histories)
     removals = entries.copy()
     removals[:, PACKED_WORD] = MoveHistories.REMOVE

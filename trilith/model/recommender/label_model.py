@@ -2,6 +2,14 @@
 
 Each label is summed in groups of impressions: by item, attribute value, context and user. A group's lift is how far
 its smoothed mean lies above the overall mean. A fixed sum of lifts gives a first logit, which a regression corrects.
+
+A *pair* is a request with one item, and a *member* is one pair's membership in one group. In Groups, `keys` has each
+member's group and `pairs` its pair. Members are ordered by input, and `ends` has the end of each input: first the
+item, then each attribute, and then their combinations with the context.
+A row of sums is [COUNT, TOTAL, SQUARES, NONZERO]. Its key is the group's key XOR the label's *salt*. To discard sums
+that an early outlier has spoiled, a label increments its reset counter, which gives it a new salt and thus empty
+rows.
+A label's link is "logit" if it is binary, "log" if its effects multiply, and "identity" if they add up.
 """
 
 from __future__ import annotations
@@ -105,12 +113,15 @@ class _Scale:
             self._smoothing = 2 * _SMOOTHING * count / nonzero
         else:
             # Rare labels and heavy tails both need more labels for the same precision.
+            # For a binary label, squares equals total, so this is _SMOOTHING / mean: the count with that many
+            # positives.
             self._smoothing = _SMOOTHING * count * squares / total**2
 
     def lifts(self, sums: F64) -> F64:
         """Return how far the smoothed mean of each group lies above the overall mean."""
         counts = sums[:, COUNT]
         totals = sums[:, TOTAL]
+        # This equals (totals + smoothing * mean) / (counts + smoothing) - mean.
         lifts: F64 = (totals - counts * self._mean) / (counts + self._smoothing)
         return lifts / self._unit if self._link == "identity" else np.log1p(lifts / self._mean)
 
@@ -272,6 +283,7 @@ class LabelModel:
             entries, places = matching_key_indices(keys, added.fids.view(np.int64))
             np.add.at(totals, places, as_float64(added.rows)[entries, TOTAL])
 
+        # `totals` is a flattened [labels, items]. Each label has one list for even identities, and one for odd ones.
         labels, item_rows = np.divmod(np.flatnonzero(totals > 0), len(items))
         listed = fids_to_values(items[item_rows])
         scores = HighCtrItems.list_scores(totals[totals > 0], item_rows, outcomes)
@@ -280,6 +292,8 @@ class LabelModel:
 
     def valuable_items(self, weights: Sequence[float], pull: Pull) -> I64:
         """Return the identities of the listed items, by falling value per view. `weights` begins with the click's."""
+        # The click's lists have no salt. `lists` is [labels, entries, 2]: an identity plus 1 (0 if unused), and a
+        # score.
         salts = np.append(np.uint64(0), self._current_salts(pull))
         keys = self._state.high_ctr_list_keys ^ salts[:, None]
         lists = as_float64(pull({PROMISING: keys.ravel()})[PROMISING]).reshape(len(keys), -1, 2)
@@ -304,6 +318,7 @@ class LabelModel:
     def _current_salts(self, pull: Pull, new_resets: F64 | int = 0) -> U64:
         """Return the salt of each label's keys, which changes with every reset."""
         resets = as_float64(pull({LABEL_SUMS: self._reset_keys})[LABEL_SUMS])[:, COUNT] + new_resets
+        # Before any reset, the factor is 1. An odd factor is invertible modulo 2^48, so distinct salts stay distinct.
         odd_factors = (2 * resets + 1).astype(np.uint64)
         salts: U64 = (self._salts * odd_factors) & np.uint64(IDENTITY_MASK)
         return salts
@@ -369,7 +384,10 @@ def _training_scales(label: FurtherLabel, stored: F64, added: F64) -> tuple[_Sca
 
 
 def _counts(label: FurtherLabel, pairs: Pairs) -> F64:
-    """Return how much each pair counts toward a label's means."""
+    """Return how much each pair counts toward a label's means.
+
+    A label with a condition is averaged over the pairs that meet it. Any other label is averaged per expected click.
+    """
     if label.conditions:
         return np.ones(len(pairs.clicks))
     return pairs.clicks.astype(np.float64).clip(min=_LEAST_PROBABILITY)

@@ -6,6 +6,8 @@
 
 Keys and tags include a hash of the label's definition, so labels can be added, changed and reordered. They also
 include the number of its resets, by which a label discards sums that one of its first amounts has spoiled.
+
+A user's row is a small hash table. A *tag* identifies a label and a group in it, as fingerprint * _CELLS + cell.
 """
 
 from __future__ import annotations
@@ -124,6 +126,7 @@ def guest_sum_transfers(rows: F32, guests: U64, users: U64) -> StateUpdate:
     entries = cells[owners, used]
     # Another tag empties a cell. A subtraction could leave negative counts if two workers saw the login.
     removals = np.zeros_like(entries)
+    # Flipping the fingerprint's lowest bit gives another tag for the same cell.
     removals[:, 0] = entries[:, 0].astype(np.int64) ^ _CELLS
     return StateUpdate(np.append(guests[owners], users[owners]), np.vstack([removals, entries]))
 

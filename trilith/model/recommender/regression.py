@@ -19,6 +19,9 @@ class FeedRegression(StackedRegression):
 
     A missing input counts as the running mean, which would otherwise start at 0. A few early items without a
     price would then look free, and flatten the effect of the price for thousands of examples.
+
+    `weights` has one row for each term: the intercept, the logit to correct, and from row INPUTS on, the inputs.
+    `samples` has one column for each example. Its rows are the label, the weight, the logit, and then the inputs.
     """
 
     numbers: tuple[int, ...] = ()

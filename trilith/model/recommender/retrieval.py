@@ -1,4 +1,8 @@
-"""Collect the candidates of requests from all sources, with the ranker's inputs. Training and serving share this."""
+"""Collect the candidates of requests from all sources, with the ranker's inputs. Training and serving share this.
+
+Items are given as identities, which are the low 48 bits of their feature IDs, and -1 pads arrays of them. A *feed* is
+a recommender that also trains on impressions. Only a feed has `exposure` (its view and click counts) and `clicks`.
+"""
 
 from __future__ import annotations
 
@@ -153,6 +157,7 @@ class Retrieval:
         users = np.append(requests.users, np.asarray(guests)) if has_guests else requests.users
         wanted = {VIEWS: users}
         version, promising, arrivals = self._shared
+        # Only serving sets a version. In training it is None, so each batch reads these rows again.
         is_cached = version is not None and version is requests.version
         if not is_cached:
             wanted[PROMISING] = self.state.high_ctr_list_keys
@@ -239,6 +244,8 @@ class Retrieval:
         self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
     ) -> Candidates:
         """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
+        # `places` is [requests, capacity] like the pool, with each item's index in `distinct`, or -1 for an empty
+        # cell.
         distinct, places = distinct_ids(pool.items)
         fids = self.state.item_fids(distinct)
         wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
@@ -281,6 +288,7 @@ class Retrieval:
 
 def _items_by_score(lists: F32) -> I64:
     """Return the identities in some rows of the rule KeepBest, with the highest score first."""
+    # An entry has an identity plus 1, or 0 if it is unused, and a score.
     entries = as_float64(lists).reshape(-1, 2)
     order = (-entries[:, 1]).argsort(kind="stable")
     stored_ids = entries[:, 0].take(order).astype(np.int64)

@@ -172,10 +172,13 @@ class SamplingShares(RetrievalLog):
 
     def estimate(self, items: U64, pull: Pull, recent: U64) -> F64:
         """Return each item's share of the positives. `recent` lists the items of those that are not counted yet."""
+        # A row has one count for each half-life from column COUNTS on, as of the time in column LATEST. The last row
+        # counts all items, so each item's counts are decayed to that row's time.
         stored = pull({self.table: np.append(items, self._all_items_key)})[self.table]
         rows = as_float64(np.ascontiguousarray(stored))
         totals = rows[-1, COUNTS:] + len(recent)
         if not totals[0]:
+            # Nothing has been counted yet. With this share, logit_offsets() returns 0.
             return np.full(len(items), 1 / max(self.per_record, 1))
 
         recent = np.sort(recent)

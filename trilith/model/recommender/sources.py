@@ -1,4 +1,11 @@
-"""The candidate sources: popular items, the user's own items, and items that co-occur with the user's."""
+"""The candidate sources: popular items, the user's own items, and items that co-occur with the user's.
+
+Each source first adds candidates to a shared pool in propose(). Its write_features() then gets the result of that
+call, and fills `out` with one row for each of its `inputs` and one column for each final candidate.
+Items are given as identities, which are the low 48 bits of their feature IDs. A row of @best lists float64 pairs of
+an identity plus 1 (0 if unused) and a score. A row of @items has the first event's time plus 1 (FIRST, which is 0 for
+a missing item), the latest event's time (LATEST), and from COUNTS on, one decayed count for each half-life.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +127,7 @@ class Popular(CandidateSource):
         return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
     def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> None:
+        # Only serving sets a version. In training it is None, so each batch ranks the items again.
         if requests.version is None or requests.version is not self._version:
             items = _distinct_top_items(pull({BEST: self._keys})[BEST].tobytes())
             rows = pull({ITEMS: np.append(self.state.item_fids(items), self._totals_key)})[ITEMS]
@@ -240,6 +248,8 @@ class Neighbors(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
+        # These are the keys of item 0. XOR with any identity gives the keys of that item's "after" and "before"
+        # lists.
         self._key_masks = state.neighbor_list_keys(np.arange(2))
 
         # The scratch arrays of add_neighbor_candidates(): a hash table, and space for all neighbors of one request.

@@ -17,8 +17,12 @@ With model.guest, guests have rows in @users and @seen too, and there are two mo
 
 The items that a user has hidden are stored as the history and seen items of a second ID: see hidden_item_fids().
 
-Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
+Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges defines the
 layouts.
+
+A history, which is a row of @users, has uint32 words: the number of events (HISTORY_EVENTS), the number of entries
+(HISTORY_USED), and from HISTORY_HEAD on, the entries, newest first. A merge rule's add(rows, places, entries) merges
+entry i into rows[places[i]]. Both arrays are typed float32, whatever their words hold.
 """
 
 from __future__ import annotations
@@ -302,6 +306,7 @@ def popularity_scores(counts: F64, latest_s: F64, half_lives_s: F64 | float) -> 
 
 def admission_scores(lists: F64) -> F64:
     """Return the score that an item must exceed to enter each list of the rule KeepBest."""
+    # Identities and scores alternate, so column -2 is the last entry's identity plus 1, or 0 if it is unused.
     is_full = lists[:, -2] > 0
     return np.where(is_full, lists[:, 1::2].min(axis=1), -np.inf)
 

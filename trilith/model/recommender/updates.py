@@ -1,4 +1,8 @@
-"""Turn a batch of events into updates of a recommender's state, and into requests to train its ranker on."""
+"""Turn a batch of events into updates of a recommender's state, and into requests to train its ranker on.
+
+The batch's labels are the events' weights. An item's *identity* is the low 48 bits of its feature ID. A *reload*
+repeats a user's earlier event on an item, with no greater weight. A *basket* is a user's events in one second.
+"""
 
 from __future__ import annotations
 

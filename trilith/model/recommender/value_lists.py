@@ -1,6 +1,9 @@
 """The base class of the content-based sources, which can propose an item before it has any event.
 
 Each value, such as a category, has two rows in the @best table: its newest items and its most popular ones.
+
+Such a row lists float64 pairs: an item's identity (the low 48 bits of its feature ID) plus 1, or 0 if the entry is
+unused, and a score. The score of a new item is the time of its first event (FIRST).
 """
 
 from __future__ import annotations
@@ -115,6 +118,8 @@ class ValueSource(CandidateSource):
         stored_items = rows[:, ::2]
         stored_scores = rows[:, 1::2]
 
+        # An entry is written if its list exists or starts in this batch, and its score is high enough to enter.
+        # `will_exist` has one element for each list, and `places` maps each offered entry to its list.
         may_start = np.concatenate([part.may_start_list() for part in values]).repeat(2)
         will_exist = stored_items[:, 0] > 0
         will_exist[places[may_start]] = True

@@ -2,6 +2,9 @@
 
 Workers have no catalog to search, so a vector is hashed to a few buckets, which have lists as attribute values do.
 The ranker thus trains on new items that were found by their vectors. A server adds the results of a full search.
+
+In shapes, r counts the requests and h the items of a history, which is padded with the item -1 of weight 0. SPANS
+names three weightings of a history: its last item, its recent items (RECENT) and all its items (ALL).
 """
 
 from __future__ import annotations
@@ -69,7 +72,13 @@ class NearVectors(ValueSource):
         ]
         self._directions = [_random_directions(attribute.size) for attribute in self.attributes]
         self.inputs = tuple(
-            RankerInput(f"distance from {span}\t{attribute.name}", 0.05, -0.5, 1, is_optional=True)
+            RankerInput(
+                f"distance from {span}\t{attribute.name}",
+                floor=0.05,
+                middle=-0.5,
+                scale=1,
+                is_optional=True,
+            )
             for attribute in self.attributes
             for span in (*SPANS, "the nearest item")
         )
@@ -104,6 +113,8 @@ class NearVectors(ValueSource):
         recent = history_weights(requests, _LATEST_ITEMS)[RECENT]
         stored = self.vectors(np.maximum(items - 1, 0), pull)
 
+        # For each request and attribute, these get the weights of the heaviest buckets, and the IDs of their two
+        # lists (newest and most popular items). The ID -1 stands for no list.
         liked = np.empty((len(places), len(stored), LIKED_VALUES), np.float32)
         lists = np.empty((*liked.shape, 2), np.int64)
         for index, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
@@ -154,6 +165,7 @@ def _heaviest_buckets(buckets: I64, weights: F32) -> tuple[I64, F32]:
 
     buckets, weights: Those of the items in the histories, as int64[r, h, _HASHES] and float32[r, h].
     """
+    # Each request gets its own range of _BUCKETS cells, so that one bincount() sums all requests.
     first_cells = _BUCKETS * np.arange(len(buckets))
     cells = buckets + first_cells[:, None, None]
     sums = np.bincount(cells.ravel(), weights.repeat(_HASHES), _BUCKETS * len(buckets)).astype(

@@ -49,12 +49,15 @@ class FloorStage(OutputStage):
     name = FLOOR
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
+        # The entries are the count of labels, their mean, the likelihood ratio of the base rate to the model, the
+        # slope, and the curvature of the slope's fit. A slope of 1 leaves the logits unchanged.
         initial = np.array([1, 0.5, 1, 1, 0], np.float32)  # the prior is one label of 0.5
         return {self.variable: DenseShape((5,), optimizer=FloorMerger(), initial=initial)}
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
         if given.dense[self.variable].item(floor.SLOPE) == 1:
             return logits
+        # Only the logits of examples without labels include the correction for negative sampling.
         shift = 0 if given.has_labels else float(self._shift)
         slope, offset = self._slope_and_intercept(given.dense, shift)
         return logits * np.float32(slope) + np.float32(offset)

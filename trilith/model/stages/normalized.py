@@ -47,7 +47,11 @@ _HEAVY_WEIGHT = 2
 
 
 class Normaliser(InputStage):
-    """Converts the dense inputs in layout.normalised to normal scores, and tracks their quantiles."""
+    """Converts the dense inputs in layout.normalised to normal scores, and tracks their quantiles.
+
+    The variable (`sketches`) has an unused row 0, and then one row for each input: a count, and the quantile at each
+    of the normal scores SCORES. A value's score is interpolated between those quantiles, which are called knots.
+    """
 
     name = QUANTILES
 
@@ -174,6 +178,7 @@ class BaseRate:
 
         sampling = inputs.batch.sampling
         is_weighted = sampling is not None and sampling.correction == "weight"
+        # The class Loss itself, without its subclasses, is the plain logistic loss.
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > _HEAVY_WEIGHT
 

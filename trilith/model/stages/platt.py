@@ -149,6 +149,7 @@ class PlattScaling:
         def set_targets(
             column: int, gradients: F64, least: float | np.float32, most: float | np.float32
         ) -> None:
+            """Push targets beyond the wanted values, so that moving by `shares` of the way lands on those values."""
             current = state[active, column]
             moves = np.clip(shares * gradients / evidence, -_LARGEST_MOVE, _LARGEST_MOVE)
             wanted = np.clip(current + moves, least, most)

@@ -3,6 +3,9 @@
 Statistics are many and strongly correlated, so gradient steps learn their weights slowly and noisily. The
 regression (ps.optimizers.stacking) knows their covariance. The model beneath it trains on its own errors, and
 only its hidden layers read a few statistics.
+
+The regression has linear terms and *stumps*, which are decision trees with one split. A job's numeric inputs are
+ordered as its own numbers, then `layout.paired` counts of feature pairs, and last `layout.counted` statistics.
 """
 
 from __future__ import annotations
@@ -196,6 +199,7 @@ class StackingStage(OutputStage):
         }
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        # Only the logits of examples without labels include the correction for negative sampling, which is `_shift`.
         is_shifted = self._shift and not given.has_labels
         numbers = self._prepare_inputs(given.numbers, given.dense)
         corrected: F32 = logits - self._shift if is_shifted else logits.copy()
@@ -241,6 +245,7 @@ class StackingStage(OutputStage):
             durations_us = sorted(end - begin for begin, end in pairwise(times_us))
             median_us = durations_us[_TIMED_PARTS // 2]
             if median_us:  # equal times may be coarse or missing
+                # The stream has part_size examples in median_us. Divide _FITTED_PER_S by that rate.
                 share *= min(_FITTED_PER_S * median_us / 1e6 / part_size, 1)
         if share == 1:
             return share
@@ -283,7 +288,11 @@ def _sum_onnx_terms(raw: Value, values: Value, rows: F32) -> Value:
 
 
 class NumericStackingStage(StackingStage):
-    """Stacking for a numeric label. The regression works on scores, which do not depend on the label's unit."""
+    """Stacking for a numeric label. The regression works on scores, which do not depend on the label's unit.
+
+    A score is (logit - the mean label's logit) / unit. Entry 1 of `label_stats` is the mean label. If the unit is 0,
+    the code divides by infinity instead, which gives scores of 0.
+    """
 
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)

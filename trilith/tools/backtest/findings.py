@@ -86,6 +86,7 @@ def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestF
         for method in result.methods
     )
 
+    # Only binary labels have histograms of scores.
     loss_name = "squared error" if online.blocks.histograms is None else "log loss"
     answer, verdict = _decide_verdict(result, loss_name, level)
     if not result.has_delay:

@@ -122,6 +122,7 @@ class WarmStart:
         self._known_count = self._offset = 0
 
     def _train(self, rows: I64, *, is_repeat: bool) -> None:
+        # In a repeated pass, mark the examples as trained on before.
         batches = (
             batch.mark_already_trained(0) if is_repeat else batch
             for batch in self._iter_batches(rows)

@@ -162,6 +162,8 @@ class _ExampleSpill:
             if (values := getattr(batch, name)) is not None:
                 self._append_array(name, values)
 
+        # A feature gets a file of offsets once a batch has lists. It holds a 0, and then the end of each example's
+        # IDs in the file of IDs, so a batch's ends are shifted by the number of IDs written before it.
         for number, column in enumerate(batch.columns.values()):
             fids = f"fids-{number}"
             offsets = f"offsets-{number}"

@@ -114,7 +114,7 @@ def run_backtest(
 ) -> Backtest | None:
     """Score all methods. If `stop` is set, return the periods scored so far, or None if there are none.
 
-    show: Receives the progress after every batch. every_s, max_periods: See schedule().
+    show: Receives the progress after every batch. every_s, max_periods: See build_schedule().
     lightgbm: The LightGBM module, or None to leave that method out.
     Raises ScheduleError, and the errors of training.
     """
@@ -245,6 +245,8 @@ def _sum_method_losses(
         period_sums = new_sums()
         weights = None if log.weights is None else log.weights[rows]
         examples = predicted, log.labels[rows], log.examples.event_ts_us[rows], weights
+        # The first argument has each example's position, which selects its block. The total needs many blocks for its
+        # confidence intervals. A period needs only its mean, so all its examples go into block 0.
         total.add(place + np.arange(len(rows)), *examples)
         period_sums.add(np.zeros(len(rows), np.int64), *examples)
         blocks = period_sums.blocks()

@@ -63,6 +63,7 @@ class BoostedTrees:
         of_numbers = plan.train.metrics.of_numbers
         statistics = plan.examples.features.statistics
         keys = () if statistics is None else statistics.counted
+        # The features that have statistics of their own, and not only in combination with other features.
         self._counted = {key.of[0] for key in keys if len(key.of) == 1}
         self._lightgbm = lightgbm
         self._log = log

@@ -113,6 +113,7 @@ class BlockSums:
 
         `places` holds the ascending stream positions of the examples' records.
         """
+        # Add the examples that fit into the current blocks. If any remain, double the block size and repeat.
         while len(places):
             end = BLOCKS * self._records
             cut = int(np.searchsorted(places, end))
@@ -145,6 +146,7 @@ class BlockSums:
                 (block.weight, block.positive_weight, block.losses, block.predictions)
                 for block in totals
             ]
+            # The sums for binary labels are fixed-point integers, in which these units stand for 1.
             units = (WEIGHT_ONE, WEIGHT_ONE, SUM_UNIT, SUM_UNIT)
 
         weights, positives, losses, predictions = (np.array(sums).reshape(-1, 4) / units).T
@@ -188,6 +190,7 @@ class BlockSums:
         np.maximum.at(self._until_us, rows, event_ts_us)
 
     def _double_block_size(self) -> None:
+        """Add each odd block to the even one before it, and move the sums to the first half of the blocks."""
         self._sums.add_rows(self._sums, _EVEN + 1, _EVEN)
         self._sums.compact_rows(_EVEN)
         self._until_us = np.append(

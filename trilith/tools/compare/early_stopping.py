@@ -35,10 +35,13 @@ class EarlyStopping:
     """The state of the early-stopping rule between checks. Not thread-safe."""
 
     def __init__(self) -> None:
+        # By trial number, the loss above the best trial's at the latest check, if it was significant.
         self._gaps: dict[int, float] = {}
 
     def trials_to_stop(self, models: Mapping[int, LossBlocks]) -> list[int]:
         """Return the numbers of the trials to stop early, given each running trial's summed losses."""
+        # At a check, each trial has BLOCKS full blocks of equal size. The second half is new since the previous
+        # check.
         records = BLOCKS * next(iter(models.values())).records
         if records < _FIRST_CHECK_RECORDS or len(models) < 2:
             return []
@@ -48,6 +51,7 @@ class EarlyStopping:
 
         previous_gaps = self._gaps
         self._gaps = {}
+        # The risk is divided among the comparisons. It is doubled because only one side of an interval stops a trial.
         level = 1.0 - 2 * _RISK / (len(models) - 1)
         for number, blocks in latest.items():
             difference = loss_difference(blocks, latest[best], level=level)
@@ -84,6 +88,7 @@ class TrialPruner:
         self.stopped: dict[int, Mapping[int, LossBlocks]] = {}
         self._rule = None if keep_all else EarlyStopping()
         self._running = set(range(settings))
+        # The reports of the undecided checks, by block size (which identifies the check) and then by trial number.
         self._snapshots: dict[int, dict[int, LossBlocks]] = {}
         self._lock = threading.Lock()
 
@@ -97,6 +102,7 @@ class TrialPruner:
                 self._prune(self._rule)
 
     def end_trial(self, number: int, *, at_end: bool) -> None:
+        # A trial that finished the stream has reported every check, and slower trials must still be compared with it.
         if at_end or self._rule is None:
             return
         with self._lock:
@@ -104,6 +110,7 @@ class TrialPruner:
             self._prune(self._rule)
 
     def _prune(self, rule: EarlyStopping) -> None:
+        """Decide, in order, the checks that all running trials have reached. The caller must hold the lock."""
         for records in sorted(self._snapshots):
             reported = {
                 n: blocks for n, blocks in self._snapshots[records].items() if n in self._running

@@ -49,6 +49,8 @@ class TrialFinding:
     loss: The mean of the loss that Findings.loss_name names.
     processor_s: CPU seconds per example to predict, train and validate.
     stopped: Whether the trial was stopped early, after `examples` examples.
+
+    `latest` is the loss minus the best trial's, over the second half of the compared records.
     """
 
     name: str
@@ -109,6 +111,7 @@ def rank_trials(results: Sequence[TrialResult]) -> Findings | None:
         if number in common:
             pair = common[number], common[best]
         elif trial.stopped_with is not None:
+            # These are the sums of all trials that were running when this one was stopped.
             pair = trial.stopped_with[number], trial.stopped_with[best]
         else:
             blocks, best_blocks = align_blocks([trial.blocks, common[best]])

@@ -1,7 +1,7 @@
 """Messages between `trilith compare` and its training processes.
 
-1. Compile goes to the fork server, which returns None or an error. For each channel descriptor that follows,
-the server forks a process and returns its PID.
+1. Compile goes to the fork server, which returns an error or whether it can still fork. For each channel
+descriptor that follows, the server forks a process and returns its PID.
 2. Learn gives a new process its trials. The process sends Opened when a trial first opens a stream.
 3. The command reads each stream once and sends Batches, then StreamEnd. BatchesTaken acknowledges each
 Batches message, which bounds the backlog.

@@ -1,4 +1,9 @@
-"""Distribute the trials of `trilith compare` over training processes, and send them batches."""
+"""Distribute the trials of `trilith compare` over training processes, and send them batches.
+
+One thread for each process receives its messages. When the process sends Opened for a stream, another thread starts
+to send it that stream's batches. Each message takes a permit, which the process returns with BatchesTaken. Every
+stream is read only once, and each process reads it as a *follower* with its own index.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +130,7 @@ class LearnerProcesses:
     ) -> dict[int, SentStream]:
         """Assign trials to processes in snake order, as later ones often cost more. Return their streams."""
         trials_by_process: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
+        # With three processes, the trials go to 0, 1, 2, 2, 1, 0, 0, 1 and so on.
         snake = [*trials_by_process, *reversed(trials_by_process)]
         for place, trial in enumerate(trials):
             snake[place % len(snake)].append(trial)

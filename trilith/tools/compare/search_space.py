@@ -50,7 +50,9 @@ def parse_dimension(text: str) -> Dimension:
     if not low < high:
         raise _option_error(key, f"found {values}; a range must ascend, as in model.dim=4..32")
     by_ratio = low > 0 and high / low >= _BY_RATIO
-    return Dimension(key, parse_key_path(key), (), low, high, is_whole, by_ratio)
+    return Dimension(
+        key, parse_key_path(key), low=low, high=high, is_whole=is_whole, by_ratio=by_ratio
+    )
 
 
 def _option_error(key: str, message: str) -> JobFileError:

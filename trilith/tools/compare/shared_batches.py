@@ -117,6 +117,8 @@ class SharedBatches:
                 self._partitions = request.partitions
                 self._states = request.states
 
+        # The shared read has every record of the first request's partitions, and each worker can follow it only once.
+        # A worker that has offsets already, or that wants only some of the records, opens its own stream.
         is_partial = has_begun or request.skips or request.only_uneven
         is_shared = not (is_partial or self._shared.has_started(follower))
         if is_shared and list(request.partitions) == list(self._partitions):

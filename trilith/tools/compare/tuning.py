@@ -78,6 +78,7 @@ def tune(
         if budget.time_s is not None and round_began_s - began_s + longest_round_s > budget.time_s:
             break
 
+        # The empty set of overrides is the unchanged job. It joins each round until there is a result.
         unchanged: list[Changes] = [] if results else [{}]
         round_size = min(trials_left, budget.together - len(unchanged))
         requested = [study.ask() for _ in range(round_size)]

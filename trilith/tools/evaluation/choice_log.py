@@ -1,4 +1,9 @@
-"""Read logged recommendations for off-policy evaluation, from an event stream or a file."""
+"""Read logged recommendations for off-policy evaluation, from an event stream or a file.
+
+A *choice* is one shown item. Its *propensity* is the probability that the logging policy chose it, and its *target*
+is that probability under the evaluated policy. A joiner may later write a *follow-up* with the same join key: either
+a correction (CORRECTS is 1), or the final value of a deferred label. It replaces the reward, and is no choice itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Infer the attributes of items, and the columns that say whether an item may be recommended."""
+"""Infer the attributes of items, and the columns that say whether an item may be recommended.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 
@@ -232,6 +236,7 @@ def _list_separator(column: ColumnProfile) -> str | None:
     if not parts or (_mean_words(parts) > _ENTRY_WORDS and not has_list_name):
         return column.separator
 
+    # Count the distinct entries, except those that also occur as a whole value and so are known to recur.
     parts_recur = len({*parts} - {*values}) < _DISTINCT_ENTRY_SHARE * len(parts)
     # Combinations make up many of a list's values, but few names are like "Little, Brown".
     is_usual = separator != "," or len(lists) >= _COMMA_LIST_SHARE * len(values)

@@ -1,4 +1,9 @@
-"""Draft a feed for a list of items, such as a shop's export with a row for each variant."""
+"""Draft a feed for a list of items, such as a shop's export with a row for each variant.
+
+A feed is a recommender that also trains on its impressions. A column's profile has the `words` of its name, its
+distinct `values`, and each record's index among them (`codes`, with -1 for a missing value). `_export` has the rules
+of a known shop's export format, and its `name` is None if no format was recognized.
+"""
 
 from __future__ import annotations
 
@@ -255,6 +260,7 @@ class CatalogDrafter(RecommenderDrafter):
 
         # Variants remain separate items if the log names more variants than products.
         columns = {name: column.column for name, column in self._columns.items()}
+        # This has the row of each row's product. A row that is no variant refers to itself.
         parent_rows = export.arrange(columns, item)[0]
         variant_rows = np.flatnonzero(parent_rows != np.arange(len(parent_rows)))
         ids = np.array(shop_exports.cells_of(item, columns), object)

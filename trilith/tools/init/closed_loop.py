@@ -1,4 +1,8 @@
-"""Turn a draft into a job that serves and trains on feedback, and write example calls to it."""
+"""Turn a draft into a job that serves and trains on feedback, and write example calls to it.
+
+A draft's `sections` are those of the job file, and its `reasons` are their comments, by key. Its `label` is None for
+a recommender, and its `newest_us` is None if the data has no calendar times.
+"""
 
 from __future__ import annotations
 
@@ -243,6 +247,8 @@ def _label_and_join_config(
     # Split a rule such as "in [a, b]" into its operator and its values.
     rule = label.get("positive_if", "")
     operator, values = re.findall(r"^\s*(==|!=|not\s+in\b|in\b|)\s*\[?(.*?)\]?\s*$", rule)[0]
+    # The joiner writes 1 or 0, unless `value` makes it copy the feedback's number. The number is needed for a numeric
+    # label, and for a rule such as ">= 4", which would misread 1 and 0.
     is_numeric = inferred.column.numbers is not None and values != '""'
     fits_ones_and_zeros = rule.replace(" ", "") in ("", ">0", "==1")
     if not inferred.is_binary or (is_numeric and not fits_ones_and_zeros):
@@ -295,6 +301,7 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
     if (time := draft.sections.get("event_time")) is None:
         return [("events", "Send an event", curl_command(stream, event))]
     form = time.get("format") or _DATE_FORMATS.get(time.get("unit", "auto"))
+    # The body is in single quotes, so close them around the command substitution.
     now = f"'\"$(date -u {shlex.quote('+' + form)})\"'" if form else "TIME"
     command = curl_command(stream, event | {time["column"]: "@NOW@"}).replace("@NOW@", now)
     return [("events", "Send an event", command)]

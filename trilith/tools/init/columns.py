@@ -270,6 +270,8 @@ def are_weights(pairs: Sequence[Sequence[str]], column: ColumnProfile, *, is_lik
     ids = len({name for name, _ in pairs})
 
     # A count varies for one ID, unlike its category, and is mostly small, unlike a code.
+    # The left side counts each ID's distinct numbers beyond its first. The minimum bounds the number of IDs that
+    # recur.
     varies = len({*pairs}) - ids > _VARYING_SHARE * min(ids, len(pairs) - ids)
     are_counts = is_likely or (
         varies and np.median(numbers) <= max(_SMALL_COUNT, numbers.max() / _COUNT_MAX_TO_MEDIAN)

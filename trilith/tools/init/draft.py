@@ -66,6 +66,7 @@ def draft_job(path: str, options: Options) -> Draft:
     """
     if options.catalog is not None and not options.online:
         raise InitError("only a feed loads a catalog; add --online")
+    # If --catalog names the data itself, there is no log. The option then only confirms that the data lists items.
     if options.catalog not in (None, path):
         return draft_with_catalog([path], [str(options.catalog)], options)
 

@@ -201,6 +201,8 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if column.is_id and not is_certain:
         return []
 
+    # Numbers are tried only if the name or the values suggest times. DIGIT_PATTERNS has the formats of dates that are
+    # written as digits alone, by their length.
     steps = np.diff(numbers[~np.isnan(numbers)])
     is_rising = len(steps) > 0 and bool((steps >= 0).mean() > _RISING_SHARE)
     low, high = np.nanquantile(numbers, _RANGE_QUANTILES)

@@ -1,4 +1,8 @@
-"""Infer the kind of feature that each column becomes, for `trilith init`, Model and its adapters."""
+"""Infer the kind of feature that each column becomes, for `trilith init`, Model and its adapters.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 

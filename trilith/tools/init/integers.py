@@ -47,11 +47,13 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
 
     # Embeddings of rare values only add noise, and small numbers need them the least.
     largest = np.abs(values).max()
+    # This is the mean number of records per value below which the values count as rare.
     needed_count = 20 if largest < _SMALL else 2
     is_rare = counts.mean() < needed_count and largest < EXACT
     if may_recur or (labels is None and not is_rare):
         return ["categorical", "numeric"]
 
+    # Without any sign of a quantity, the integers are IDs. With one, they are also IDs if single values stand out.
     if not (has_trend or is_rare or _has_smooth_density(values, counts)):
         return ["categorical"]
     if has_own_effects or (not has_trend and _has_jumping_counts(counts)):
@@ -98,6 +100,8 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
     residuals = residuals - residuals.mean()
 
     # Each value is one observation, so that a frequent ID cannot pass for a trend.
+    # `ranks` has each value's middle rank, from -0.5 to 0.5. Dividing a sum of residuals by the root of its count
+    # gives all `effects` the same variance by chance.
     scale = np.sqrt(counts)
     ranks = (counts.cumsum() - counts / 2) / len(codes) - 0.5
     effects = np.bincount(codes, residuals) / scale

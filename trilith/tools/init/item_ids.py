@@ -1,4 +1,8 @@
-"""Choose the column that identifies the items of a catalog, and describe how its values repeat."""
+"""Choose the column that identifies the items of a catalog, and describe how its values repeat.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 
@@ -119,5 +123,6 @@ def is_grouped(column: ColumnProfile) -> bool:
 def varies_within_items(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether a column differs between the rows of more than a few items."""
     rows = column.present & item.present
+    # Each pair of an item and a value gets one number. With one value per item, there are as many pairs as items.
     item_value_pairs = np.unique(item.codes[rows] * len(column.values) + column.codes[rows])
     return _DISTINCT * len(item_value_pairs) > len(np.unique(item.codes[rows]))

@@ -1,4 +1,11 @@
-"""Choose the label column, and infer how its values become labels."""
+"""Choose the label column, and infer how its values become labels.
+
+A record is a *slate* if it lists several shown items. The job's `explode` section then splits it into one example per
+item. Its `columns` maps each new column to the list that supplies it, with the shown items first.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 
@@ -98,6 +105,7 @@ def find_label_column(
         except InitError:
             if len(partial_matches) == 1:
                 return partial_matches[0]
+            # Without a header, the user's name cannot match any column, so the label is guessed below.
             if are_named or name.isdecimal():
                 raise
 

@@ -1,4 +1,8 @@
-"""Draft a job that predicts a label."""
+"""Draft a job that predicts a label.
+
+If each record lists a slate of shown items, `label.explode` is the section that splits it into examples, and
+`label.target` is None. The section's `columns` maps each new column to its source list, with the shown items first.
+"""
 
 from __future__ import annotations
 
@@ -109,6 +113,7 @@ class LabelDrafter(Drafter):
             ]
             is_counted = has_count_values(column) and counts_examples(column, label, others)
             if is_counted or options.weight is not None:
+                # For a column that the user gave, the name and the values suffice to show that it counts examples.
                 is_counted |= has_count_values(column) and has_count_name(column)
                 self._set_weight(column, is_counted=is_counted)
                 return

@@ -1,4 +1,11 @@
-"""Detect columns that leak the label, because their values are known only after the outcome."""
+"""Detect columns that leak the label, because their values are known only after the outcome.
+
+A certain leak is left out of the job, and any other leak only gets a warning. `label.target` has each record's label,
+and is None if each record lists a whole slate. A column's `amounts` are its numbers without their unit.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 

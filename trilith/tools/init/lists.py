@@ -76,6 +76,7 @@ def attach_weights(
 
         earlier_then_later = [*reversed(lists[:index]), *lists[index + 1 :]]
         for owner, ids in earlier_then_later:
+            # A list takes one column of weights. An owner that has left `features` holds weights itself.
             is_free = "weights" not in owner.entry and owner.entry["kind"] != "vector"
             if is_free and _holds_weights(column, ids, is_given=is_given) and owner in features:
                 owner.entry["weights"] = column.name

@@ -49,6 +49,8 @@ def select_feature_crosses(
     """Return the value of the job key `pairs` for these entries of `features`.
 
     column_of: Returns an Arrow column of the sample, or None. labels: A number or NaN for each sampled row.
+
+    The result is "off", "auto", or a section with the chosen pairs (`of`), the `boundaries` of numbers, or both.
     """
     entries = [entry for entry in entries if entry["kind"] in _KINDS and entry["name"] != INTERCEPT]
     entries = [entry for entry in entries if entry.get("in_requests") is None]
@@ -102,6 +104,7 @@ def rank_labels(labels: F64) -> F64:
     ordered = np.sort(labels[np.isfinite(labels)])
     if np.isin(ordered, (0, 1)).all():
         return labels
+    # The mean of both insertion points is the middle rank of tied labels.
     ranks = np.searchsorted(ordered, labels) + np.searchsorted(ordered, labels, "right")
     return np.where(np.isfinite(labels), ranks / (2 * len(ordered)), np.nan)
 
@@ -111,12 +114,15 @@ def _bucket_boundaries(numbers: F64) -> list[float]:
     values, counts = np.unique(numbers[np.abs(numbers) < LARGEST_INPUT], return_counts=True)
     starts = np.arange(len(values))
     if len(values) > _BUCKETS:
+        # Cap each count at one bucket's share of the other rows. A value then goes to the bucket that contains the
+        # middle of its rows, and `starts` has the index of each bucket's first value.
         sizes = np.minimum(counts, (counts.sum() - counts.max()) / (_BUCKETS - 1))
         buckets = (np.cumsum(sizes) - sizes / 2) * _BUCKETS // sizes.sum()
         starts = np.unique(buckets, return_index=True)[1]
 
     # Edges lie between two values, and rounding moves them by at most a sixth of a bucket.
     edges = np.append(values[:1], (values[starts[1:] - 1] + values[starts[1:]]) / 2)
+    # A gap is the distance to the nearer neighboring edge. Each edge is rounded to a power of ten of at most gap / 3.
     gaps = [np.diff(edges[index - 1 : index + 2]).min() for index in range(1, len(edges))]
     steps = zip(edges[1:].tolist(), gaps, strict=True)
     rounded = [round(edge, math.ceil(-math.log10(gap / 3))) for edge, gap in steps if gap > 1e-30]

@@ -1,4 +1,8 @@
-"""Draft a recommender for a log of positive events: its user, item, attributes, weights and repeats."""
+"""Draft a recommender for a log of positive events: its user, item, attributes, weights and repeats.
+
+A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
+`present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+"""
 
 from __future__ import annotations
 
@@ -303,6 +307,7 @@ class RecommenderDrafter(Drafter):
             pairs = pairs * (len(event.values) + 1) + event.codes[rows]
         pairs = pairs[is_new_visit]
 
+        # Every visit after the first with the same user, item and event type is a return.
         share = 1 - len(np.unique(pairs)) / len(pairs) if len(pairs) else 0.0
         self._reasons["model.repeats"] = (
             f"{share:.1%} of events return to an item that the user had"
@@ -404,6 +409,7 @@ class RecommenderDrafter(Drafter):
 
             if entry["kind"] == "numeric":
                 missing_markers.update(column.missing_markers)
+                # The drafter of a catalog passes -1 as every visitor.
                 is_log = visitors.max() >= 0
                 if is_log and "date_format" not in entry:
                     # Otherwise, a price such as "on request" would make the whole event invalid.

@@ -195,6 +195,7 @@ def _data_files(path: str) -> list[DataFile]:
 
 def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
     """Return the source settings of a file, its column names, and notes for the user."""
+    # A signature is a format's leading bytes. The extension decides only for a format that has no signature.
     kind = options.format or format_by_signature(file)
     named = format_by_suffix(file)
     if kind is None and named is not None and FILE_FORMATS[named].signature is None:

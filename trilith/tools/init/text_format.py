@@ -136,6 +136,7 @@ def _infer_header(split_lines: list[list[str]], delimiter: str, options: FormatO
 
     first, body = _split_first_row(rows, width)
     looks_like_header = _is_header(first, body)
+    # Both values are None if there is no evidence. The first line is then read as a header, with a note.
     has_header = looks_like_header if options.header is None else options.header
     may_have_short_header = not looks_like_header and options.header is not False
 
@@ -262,6 +263,7 @@ def _has_stray_quotes(text: str, delimiter: str) -> bool:
         return False
     rows = [line.rstrip("\r").split(delimiter) for line in text.split("\n") if line.strip()]
     share, width = _modal_field_count(rows)
+    # A quote is stray if it opens a cell that it does not close, in a line that has the usual number of fields.
     opened = [(row, cell) for row in rows for cell in row if cell.startswith('"')]
     stray = sum(len(row) == width and not cell[1:].endswith('"') for row, cell in opened)
     return stray > len(opened) / 2 and share == 1

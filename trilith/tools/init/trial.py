@@ -166,6 +166,7 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
     if plan.shuffles:
         if features.slate_columns:
             keys = np.unique(features.slate_keys(records), return_inverse=True)[1]
+        # The records of a slate have the same key, so they get the same random rank and stay together.
         keys = np.random.default_rng(plan.train.seed).permutation(len(records))[keys]
 
     rows = InputRows(records, np.zeros_like(keys), features.missing)

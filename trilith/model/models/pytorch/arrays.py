@@ -1,4 +1,11 @@
-"""Gather a PyTorch module's input arrays from embedding rows, and scatter their gradients back."""
+"""Gather a PyTorch module's input arrays from embedding rows, and scatter their gradients back.
+
+A table row is a linear weight followed by an embedding. A *place* is the index of a row among the pulled rows. For n
+examples, the flat list of input arrays holds, in order:
+- the concatenated embeddings of the ID features, the sum of their linear weights [n], and the numbers;
+- for each history, its padded embeddings [n, longest, dim] and its lengths [n];
+- for each weighted history, its padded weights [n, longest].
+"""
 
 from __future__ import annotations
 
@@ -150,6 +157,7 @@ def examples_agree(inputs: Inputs | Candidates, spec: ModuleSpec) -> bool:
 
     varying = spec.layout.fields
     if not isinstance(inputs, Inputs):
+        # The first `shared` fields in `order` have one value for the whole request, so they need no comparison.
         varying = tuple(varying[index] for index in inputs.order[inputs.shared :].tolist())
     for field in varying:
         if field.name in spec.context:

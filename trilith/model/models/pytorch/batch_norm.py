@@ -77,6 +77,7 @@ def _update_and_normalize(x: Any, mean: Any, variance: Any, share: float, eps: f
     values = shifted.reshape(-1, len(mean))
     step = share * values.mean(0)
     # Deviations from the running mean include the variance between batches, which PyTorch leaves out.
+    # The mixture's variance is its mean squared deviation from the old mean, minus the squared shift of the mean.
     mixed = (1 - share) * variance + share * values.square().mean(0) - step.square()
     mean.add_(step.detach())
     variance.copy_(mixed.detach())

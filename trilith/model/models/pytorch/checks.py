@@ -1,4 +1,8 @@
-"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (docs/design/pytorch.md)."""
+"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (docs/design/pytorch.md).
+
+A batch is a flat list of arrays: the embeddings, the linear term and the numbers, and then those of the histories. In
+a synthetic batch, the histories named by `empty` (by default all) are empty in the first example.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def validate_spec(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
         return _run_checks(binary, needs_finite=True)
     with suppress(ModelOptionsError):  # the module may divide by a number, or take its logarithm
         return _run_checks(spec)
+    # Both attempts failed. This one tolerates outputs that are not finite, and raises any other error.
     return _run_checks(binary)
 
 
@@ -181,6 +186,7 @@ class _ModuleChecker:
                 }
             )
 
+        # Both runs started from the same buffers, so a buffer that now differs depends on the batch.
         changed = [name for name, values in states[0].items() if values != states[1].get(name)]
         if changed:
             self.spec = replace(self.spec, has_own_statistics=True)
@@ -219,6 +225,7 @@ class _ModuleChecker:
         slates = rows // 4
         once = self._loss_gradient_size(labels, slates, copies=1)
         repeated = self._loss_gradient_size(labels, slates, copies=4)
+        # In the second batch, all labels are 0, and each example is alone in its slate.
         if np.isfinite(once) and not np.isfinite(self._loss_gradient_size(0 * labels, rows, 1)):
             raise self.spec.make_error(
                 "has a loss() whose gradient is not finite for a batch without positives or pairs, which is common "
@@ -281,6 +288,7 @@ class _ModuleChecker:
     def _describe_failure(self, empty: Collection[str]) -> str | None:
         """Describe how the module fails when the given histories are empty, or return None if it works."""
         some = self.spec.synthetic_inputs(_EXAMPLES, empty=empty)
+        # In the first batch, only example 0 has empty histories. The second consists of two copies of that example.
         for arrays in (some, [array[[0, 0]] for array in some]):
             try:
                 if not self._has_finite_outputs(arrays) and self.is_finite:

@@ -104,6 +104,7 @@ class ModuleLoss:
             arguments = {name: offered[name] for name in self.arguments}
             loss = torch.as_tensor(self._module.loss(logits, labels, **arguments)).sum()
 
+        # Convert a mean to a sum. If the loss is already a sum, halve it for a single example, which ran twice.
         loss = loss * (n if self._spec.averages_loss else n / len(rows))
         LATEST_LOSS.set(loss.detach())
         # The second term gives a constant loss, as for a batch without pairs, a gradient of zero.

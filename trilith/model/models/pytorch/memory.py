@@ -42,6 +42,8 @@ def _measure_growth(spec: ModuleSpec) -> tuple[float, float]:
         warn_once(f"cannot measure the memory use of {spec.path}. Set train.batch_size to limit it")
         return 0.0, 0.0
     # These are the coefficients of a parabola through the three points.
+    # For f(n) = a n^2 + b n + c, the second difference f(6) - 2 f(4) + f(2) is 8 a, and the slope (f(6) - f(2)) / 4
+    # is 8 a + b. Here, a is the cost per pair, and b is the cost per example.
     per_pair = max(six - 2 * four + two, 0) / 8
     return (six - two) / 4 - 8 * per_pair, per_pair
 
@@ -140,10 +142,12 @@ def _attention_scores(function: str, args: Sequence[Any], kwargs: dict[str, Any]
 
 
 def _full_length_inputs(spec: ModuleSpec, examples: int) -> list[Any]:
+    """Return synthetic inputs in which every sequence has its greatest length."""
     arrays = spec.synthetic_inputs(examples, empty=())
     for name, longest in spec.shapes.histories.items():
         entries, lengths, *weights = spec.feature_arrays(arrays, name)
         lengths[:] = longest
+        # The padding now counts as entries, so fill the sequence with its first entry, which is never padding.
         for values in (entries, *weights):
             values[:] = values[:, :1]
     return arrays

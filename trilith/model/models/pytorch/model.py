@@ -1,4 +1,9 @@
-"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/pytorch.md)."""
+"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (docs/design/pytorch.md).
+
+A training step calls forward(), then loss_gradients() if the module has its own loss, and then backward(). They pass
+their tensors on through `_pending`. A `state` lists the values of all parameters, and then of all buffers. The module
+uses those values from _load_state() until the weights are released.
+"""
 
 from __future__ import annotations
 
@@ -187,6 +192,7 @@ class ModuleModel:
         """Return the derivatives of the module's own loss by the logits. The first three arrays have one shape."""
         inputs, trace = self._pending.take()
         shape = trace.logits.shape
+        # This tensor is detached from the module, so backward() can add the loss without counting the logits twice.
         leaf = self._to_tensor(logits.reshape(shape)).requires_grad_()
         items = self._loss_items(inputs, trace.leaves) if "items" in self.loss_arguments else None
         # The loss may pass the sampled items through the module's batch norms.
@@ -273,6 +279,8 @@ class ModuleModel:
         spec = self._spec
         dims = self._spec.shapes.dims
         # A module may have no IDs apart from its histories.
+        # So the lists start with an empty matrix [n, 0] and a column of zeros [n, 1]. Column 0 of a row is its linear
+        # weight.
         flat = [given.numbers.columns(0, 0)]
         linear = [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)]
         for name in spec.shapes.ids:

@@ -53,6 +53,8 @@ def find_objective(
 
     # A loss that uses only the extras has no logits to shift, so judge it by the labels that it needs.
     if not gradient.any():
+        # A prediction loss is nonzero with only negatives, and a retrieval loss with only positives. Ranking needs
+        # both.
         if negative_loss:
             return "prediction"
         return "retrieval" if positive_loss else "ranking"

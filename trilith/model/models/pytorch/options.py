@@ -88,6 +88,7 @@ class PyTorchModel(ModelOptions):
         from trilith.model.models.pytorch.loss import loss_arguments, warn_once
         from trilith.model.models.pytorch.module import import_class
 
+        # `stored` is the stored model's setting, which it keeps by default, or None for a new model.
         if self.raw_logits is not None:
             return self.raw_logits
         if stored:

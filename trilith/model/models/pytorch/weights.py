@@ -50,6 +50,7 @@ class ModuleWeights:
         self._module = module
         self._parameters = self._find_parameters()
         self.size = sum(parameter.numel() for parameter in self._parameters.values())
+        # The names of the parameters that point at the loaded arrays. All other parameters get copies.
         self._borrowed = self._find_borrowable() if self.size >= _LEAST_BORROWED else set()
         # The parameter that borrowed each address.
         self._borrowers: dict[int, str] = {}
@@ -149,6 +150,7 @@ class ModuleWeights:
         kept += [item for value in kept if isinstance(value, dict) for item in value.values()]
         kept += [item for value in kept if isinstance(value, list | tuple) for item in value]
 
+        # A parameter itself counts once, through its layer's dict of parameters. Any other tensor there is a view.
         tensors_at_address = Counter(map(_address, set(filter(torch.is_tensor, kept))))
         matrices = {n: p for n, p in self._parameters.items() if p.ndim > 1 and p.numel()}
         return {

@@ -1,4 +1,8 @@
-"""Let the bias of a linear layer supply the constant that the layer got from removed inputs."""
+"""Let the bias of a linear layer supply the constant that the layer got from removed inputs.
+
+A trace is the recorded list of a module's operations. This module runs the stored trace with the removed features at
+zero. If a removed input of a layer is then the same for all examples, its product with its weights joins the bias.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ def bias_shifts(
         if name.endswith("running_mean"):
             weights[name][indexes] = 0  # a normalized input is silent at its mean
 
+    # The trace's tensors share memory with these arrays, so an address identifies a variable or its transpose.
     names_by_address = {values.ctypes.data: name for name, values in weights.items()}
     shifts = {}
 

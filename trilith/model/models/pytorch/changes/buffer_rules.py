@@ -1,4 +1,8 @@
-"""Decide which buffers keep their stored values (docs/design/pytorch.md#buffers)."""
+"""Decide which buffers keep their stored values (docs/design/pytorch.md#buffers).
+
+`old` is the checkpoint's trace (its record of the module's operations), and `new` is the job's. A trace's
+`constant_buffers` are those that it does not treat as weights. Each of them is either kept whole or starts fresh.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ def kept_buffers(
         for name, parts in new_names.items()
         if parts.layer in layers
     }
+    # Each call pairs only the remaining buffers: by name within paired layers, then by full name, and then by use.
     pairs = match_equal_keys(old_names, in_stored_layers, pairs)
     pairs = match_equal_keys(old_names, new_names, pairs)
     pairs = match_equal_keys(_use_keys(old), _use_keys(new), pairs)

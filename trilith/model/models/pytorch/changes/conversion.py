@@ -1,4 +1,10 @@
-"""Compare a checkpoint with a job's module, and express the planner's result in dense variables."""
+"""Compare a checkpoint with a job's module, and express the planner's result in dense variables.
+
+The planner compares two traces, which record the operations of the stored module and of the job's. It returns a
+*move* for each tensor: the stored variable that supplies its values (None if it starts fresh), and the matching
+indexes. A parameter's dense variable has the parameter's shape. A buffer's is flat: a marker, and then the values. If
+float32 cannot hold a buffer, a second variable with the suffix BYTES holds its bytes.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +81,7 @@ class ModuleConverter:
         change = _DensePlan(old, Trace.decode(job.trace), stored_shapes, self.shapes).of(change)
         if is_changed:
             return change._replace(is_changed=True)
+        # The module is the same, so the moves only apply resets and fill in buffers that were not stored.
         return ModuleChange(moves=change.moves, shifts=change.shifts, replaced=change.replaced)
 
     def needs_revision(self, stored: ModelDescription, job: ModelDescription) -> bool:
@@ -106,6 +113,7 @@ class ModuleConverter:
 
 
 def _find_label_edit(stored: ModelDescription, job: ModelDescription) -> LabelEdit | None:
+    """Return how the labels have changed, or None if they are the same or are not recorded."""
     sources = label_sources(stored, job)
     if not sources or not stored.labels or sources == tuple(range(len(stored.labels))):
         return None
@@ -133,6 +141,7 @@ class _DensePlan:
             self._recovered |= encode_buffer(name, values)
 
     def of(self, change: ModuleChange) -> ModuleChange:
+        """Return the change for dense variables, without the moves that would leave a variable as it is."""
         moves = {}
         unfit = dict(change.unfit)
         for name, move in change.moves.items():

@@ -53,6 +53,7 @@ def find_renames(old: Trace, new: Trace) -> dict[str, str] | None:
     if len(old_order) != len(new_order) or len(old.variables) != len(new.variables):
         return None
 
+    # If only names differ, both traces read their variables in the same order. The last line verifies this.
     sources = dict(zip(new_order, old_order, strict=True))
 
     # The variables that no step reads keep their names, or else their order.
@@ -68,7 +69,11 @@ def find_renames(old: Trace, new: Trace) -> dict[str, str] | None:
 
 
 def has_edited_large_constant(old: Trace, new: Trace) -> bool:
-    """Return whether a constant has other values, although a replay cannot show it."""
+    """Return whether a constant has other values, although a replay cannot show it.
+
+    A trace holds only the checksum of a large constant. Constants have no names, so one counts as edited if the old
+    trace has large constants of its shape, and none of them has its checksum.
+    """
     for constant in new.constants():
         if constant.checksum:
             peers = [x for x in old.constants() if x.checksum and x.shape == constant.shape]

@@ -31,6 +31,7 @@ def example_inputs(inputs: Sequence[Input], silent: Collection[str] = ()) -> lis
 
 
 def _lengths(entry: Input, *, is_silent: bool) -> I64:
+    # For an input of lengths, `shape` holds their bounds instead of a shape.
     least, greatest = entry.shape
     return np.array(LENGTHS, np.int64).clip(max=least if is_silent else greatest)
 

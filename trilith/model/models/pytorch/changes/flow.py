@@ -4,6 +4,13 @@ Each element has an ID. Operators such as cat and view only move elements, so ru
 where each element goes. Any other operator creates elements, whose owners follow from those of its operands.
 
 Constants have the ID 0. The elements of variables count down from -1, and all others count up from 1.
+
+A trace is the recorded list of a module's ATen operations. An element's *owners* are the features, variables and
+operators that it stems from, as a bit set. They identify the element after an edit has changed its position.
+- An input belongs to its feature, a weight to its variable, and a constant to nothing.
+- A result belongs to its operator and to the owners of its operands. So `item * user` belongs to both features.
+- A sum keeps only the features that its terms share. So `item + user` belongs to neither feature.
+- The bit VARIES marks the elements that depend on an input. It distinguishes `item + user` from a bias.
 """
 
 from __future__ import annotations
@@ -54,7 +61,7 @@ class Link(NamedTuple):
     In a matrix product [n, k] @ [k, m], the operands have the shapes [n, k, 1] and [1, k, m], and the
     result has the shape [n, 1, m].
 
-    factor: In a matrix product, the owners of the values that each element is multiplied by.
+    factor: In a matrix product, the owners of the values that each element is multiplied by. Otherwise, 0.
     tensor: The number of the result in the trace.
     """
 
@@ -97,6 +104,7 @@ class Flow:
         self._ids: dict[int, Tensor] = {}
 
         self._names = [*trace.variables]
+        # With all variables laid end to end, each starts at this offset. Offset k has the ID ~k, which is -1 - k.
         self._starts = np.cumsum([0, *map(math.prod, trace.variables.values())])
         self._variable_sets = np.array([bits.one("variable", name) for name in self._names], object)
 
@@ -109,6 +117,7 @@ class Flow:
 
     def owners_of(self, ids: ElementIds) -> OwnerSets:
         """Return the owners of these elements, in a shape that broadcasts to theirs."""
+        # For speed, a large array of weights counts as one variable: that of its first element.
         ids = np.atleast_1d(ids.flat[0] if is_large_variable(ids) else ids)
         owners: OwnerSets = self._owners[ids.clip(0)]
 
@@ -178,9 +187,11 @@ class Flow:
                 self.links += links
 
     def _link(self, computation: _Computation, tensor: int) -> list[Link]:
+        """Return a link from each operand to the result, which has the number `tensor` in the trace."""
         name, operands, result = computation
         links = []
 
+        # In mm, bmm, addmm and baddbmm, the last two operands are the matrices. Any earlier one is the bias.
         is_matrix_product = name.endswith("mm") and len(operands) > 1
         if is_matrix_product:
             *operands, left, right = operands
@@ -257,12 +268,15 @@ def _align(call: Call, operands: list[ElementIds], result: ElementIds) -> _Compu
     """Reshape a computation into a matrix product, or so that its operands broadcast to its result."""
     first, *others = operands
 
+    # A convolution's operands are an image [n, in, ...], a kernel [out, in, ...] and an optional bias. With one
+    # weight for each pair of channels, it is the product of the kernel [out, in] and the image [n, in, pixels].
     has_kernel_of_one = call.name == "convolution" and others[0][0].size == first.shape[1]
     if has_kernel_of_one:
         image, kernel, *bias = (ids.reshape(*ids.shape[:2], -1) for ids in operands)
         result = result.reshape(*result.shape[:2], -1)
         return _Computation("mm", [*bias, kernel[..., 0], image], result)
 
+    # A product with a vector is a product with a matrix of one column.
     if call.name == "mv":
         return _Computation("mm", [first, others[0][:, None]], result[:, None])
 
@@ -270,6 +284,7 @@ def _align(call: Call, operands: list[ElementIds], result: ElementIds) -> _Compu
         trailing_axes = [1] * (result.ndim - 2)
         others = [ids.reshape(-1, *trailing_axes) for ids in others]
 
+    # Restore the axes that a reduction such as sum() has dropped, each with size 1.
     reduced_axes = call.arguments.get("dim", [])
     if reduced_axes not in (None, []) and result.ndim < first.ndim:
         result = np.expand_dims(result, reduced_axes)

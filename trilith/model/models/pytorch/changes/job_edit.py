@@ -1,4 +1,8 @@
-"""The changes to a job that its module's weights must follow."""
+"""The changes to a job that its module's weights must follow.
+
+An *owner* is a feature or label to which a weight belongs. An OwnerSet is an integer with one bit for each owner, so
+0 is the empty set, and the sum of distinct owners is their union. `changed` and `resized` are such sets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Match the indexes of a stored variable to those of the job's variable, by their owners."""
+"""Match the indexes of a stored variable to those of the job's variable, by their owners.
+
+The *owners* of an index are the features, labels, variables and operators that all its weights belong to, as a bit
+set. `before` and `now` hold one set for each index of the stored axis and of the job's axis. For example, [item,
+price] and [item, brand, price] give the matches {0: 0, 2: 1}, from new index to stored index.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ def match_variable(
         if is_wider or not is_gone.all():
             is_explained = False
 
+    # After the loop, `dropped` and `is_gone` describe the last axis.
     return VariableMatch(axes, is_explained, removed_inputs=dropped[is_gone])
 
 
@@ -111,13 +117,17 @@ def _match_axis(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> dict[int, i
 
 def _is_recomputed_in_place(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> bool:
     """Return whether other code computes the same inputs in the same order, as after a new activation."""
+    # Indexes may have moved if features or labels were added or removed, or if the size differs. If both axes have
+    # the same sets, matching by owners finds all of them.
     if edit.changed or len(before) != len(now) or Counter(before) == Counter(now):
         return False
 
+    # Setting all operator bits on both sides compares the other owners alone.
     operators = edit.bits.every("operator")
     if np.array_equal(before | operators, now | operators):
         return True
 
+    # Otherwise, each index must have only gained or only lost features, in a way that no reordering explains.
     old_features = before & edit.features_and_labels
     new_features = now & edit.features_and_labels
     may_be_reordered = Counter(old_features) == Counter(new_features)

@@ -1,4 +1,12 @@
-"""Plan the moves for one pairing of a module's variables, and describe their effect."""
+"""Plan the moves for one pairing of a module's variables, and describe their effect.
+
+A *move* names the stored variable and indexes that supply a variable's values. Indexes are matched by their *owners*,
+which are bit sets of the features, labels, variables and operators that their weights belong to. A trial then runs
+both modules with random weights, and with added and removed (*silent*) features at zero. Its `difference` explains
+why the logits differ, and is "" if they agree.
+In each version of the module, `axes` has all variables, `known` has those whose owners are known, and `first_results`
+has those that a traced operation reads.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +98,7 @@ class MovePlanner:
         is_rearranged = self._edit.is_rearranged
         doubts = _Doubts(guessed=[], replaced=[], unfit=[])
         for name in self._doubtful_variables():
+            # The trial can confirm a match only if both traces read the variable.
             if is_rearranged and self._is_traced(name):
                 doubts.guessed.append(name)
             elif self._has_unpaired and self._is_resized(name) and not is_rearranged:

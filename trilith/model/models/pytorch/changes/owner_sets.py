@@ -72,7 +72,10 @@ def union(sets: OwnerSets) -> OwnerSet:
 
 
 def intersect_to(sets: OwnerSets, shape: Sequence[int]) -> OwnerSets:
-    """Intersect sets along the axes in which an array of `shape` would be broadcast to them."""
+    """Intersect sets along the axes in which an array of `shape` would be broadcast to them.
+
+    For example, sets of shape [n, k, m] and the shape [k, 1] give a result of shape [k, 1].
+    """
     for axis in range(-sets.ndim, 0):
         if -axis > len(shape) or shape[axis] == 1:
             sets = np.bitwise_and.reduce(sets, axis, keepdims=True)

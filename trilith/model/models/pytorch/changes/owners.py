@@ -5,6 +5,10 @@ later. An index along an axis belongs to the owners that all its weights share.
 
 For example, in `Linear(3, 2)(cat([item, price]))` with an embedding of size 2, the weight's columns belong to
 item, item and price. Each row has weights of both features, so it belongs to neither.
+
+Owners are bit sets. UNREAD has all bits, so the first intersection replaces it. The bit VARIES marks values that
+depend on an input. A *link* pairs the element IDs of one operand with those of its result, by broadcasting. Weights
+have negative IDs and constants have 0, so `ids.clip(0)` sends both to entry 0, which belongs to no result.
 """
 
 from __future__ import annotations
@@ -54,6 +58,7 @@ def infer_owners(flow: Flow, features: OwnerSet) -> VariableOwners:
         if _is_weight_penalty(flow, link, uses):
             continue
 
+        # An operand's element meets the features that all its results have, or that those meet in later steps.
         later = np.where(uses[link.result] == UNREAD, 0, uses[link.result])
         result_features = flow.unite(flow.owners_of(link.result), later) & features
         met_features = intersect_to(result_features, link.operand.shape)
@@ -61,6 +66,7 @@ def infer_owners(flow: Flow, features: OwnerSet) -> VariableOwners:
         for ids, met, factor in _sample_elements(link.operand, met_features, link.factor):
             owners = flow.unite(met, factor)
             for name in _narrow_axes(axes, flow, ids, owners):
+                # The links are visited backward, so the earliest one is assigned last.
                 first_results[name] = link.tensor
 
             # A mix of features, such as a hidden layer, does not belong to a feature that all of it meets.
@@ -94,6 +100,8 @@ def infer_labels(flow: Flow, labels: Sequence[OwnerSet]) -> dict[str, list[Owner
 
 def _is_weight_penalty(flow: Flow, link: Link, uses: OwnerSets) -> bool:
     """Return whether a link only leads to a sum over weights, which says nothing about their inputs."""
+    # A penalty ends in one number, and depends on no input. Skipping that last link leaves its operand UNREAD, so the
+    # second condition then skips the links that lead up to it.
     is_total = link.result.size == 1 and link.operand.size > 1
     if is_total or (uses[link.result] == UNREAD).all():
         return not union(flow.owners_of(link.result)) & VARIES

@@ -1,4 +1,10 @@
-"""Find the stored variable that each of the job's variables continues."""
+"""Find the stored variable that each of the job's variables continues.
+
+A variable's *owners* are the features and labels that all its weights belong to, as a bit set. Each pass gives the
+variables a key, and pairs the unpaired ones with equal keys. After with_counts(), a key must also be equally frequent
+in both modules. A version's `first_results` has the first tensor that its trace computes from each variable, and is
+empty if the module could not be traced.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +111,7 @@ def _describe_uses(version: Version, edit: JobEdit) -> dict[str, _Use]:
     names = trace.in_order_of_use(trace.variables)
     without_variables = ~edit.bits.every("variable")
 
+    # Variables with the same first result form a group. An unread variable forms its own group, under its name.
     computations = {name: version.first_results.get(name, name) for name in names}
     shapes = defaultdict(list)
     for name in names:

@@ -1,4 +1,9 @@
-"""Record the trace of a PyTorch module."""
+"""Record the trace of a PyTorch module.
+
+A trace lists the ATen operations (*steps*) that the module runs on a few synthetic examples. Its tensors are numbered
+in order: the inputs, the variables, and the results of each step. It also lists the tensors whose values Python code
+*reads*, as in an `if`, because other values might have led to other steps.
+"""
 
 from __future__ import annotations
 
@@ -309,6 +314,7 @@ class _Recorder:
         limit = _MOST_FLOATS if tensor.is_floating_point() else _MOST_INDEXES
         if 0 < tensor.numel() <= limit and not tensor.is_complex():
             return Constant(tensor.tolist(), dtype, shape, buffer)
+        # The value 1 is a placeholder. A buffer needs no checksum here, because Trace.buffers has one.
         return Constant(1, dtype, shape, buffer, None if buffer else _checksum(tensor))
 
     def _note_read(self, tensor: Tensor) -> None:

@@ -1,4 +1,9 @@
-"""Predict real examples with a stored trace, after the module's code has changed (docs/design/pytorch.md#replay)."""
+"""Predict real examples with a stored trace, after the module's code has changed (docs/design/pytorch.md#replay).
+
+A trace lists the module's operations (*steps*) for exactly EXAMPLES examples, so a replay splits its batch into
+*groups* of that size. The trace records the linear term as a step that creates zeros, and a replay substitutes the
+real values for that step's result.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +130,7 @@ class Replay:
             index: call.results[0] for index, call in enumerate(calls) if call.name == "zeros"
         }
 
+        # A group needs the memory of all tensors except the weights. Views have the same address, so they count once.
         sizes = {memory_of(tensor): tensor.untyped_storage().nbytes() for tensor in tensors}
         weights = {values.ctypes.data for values in self._weights.values()}
         group_bytes = sum(size for address, size in sizes.items() if address not in weights)

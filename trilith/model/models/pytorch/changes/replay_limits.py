@@ -107,5 +107,6 @@ def _cuts_padding(calls: Sequence[Call]) -> bool:
 
 def _depends_on_order(trace: Trace, weights: Mapping[str, NDArray[Any]], logits: Tensor) -> bool:
     """Return whether the steps contain values of single examples, which compiled code can read unseen."""
+    # Rotating the examples must rotate the logits, unless a step has an example's value as a constant.
     rotated = [tensor.roll(1, 0) for tensor in example_inputs(trace.inputs)]
     return not are_close(logits.roll(1, 0), run_trace(trace, rotated, weights)[trace.logits])

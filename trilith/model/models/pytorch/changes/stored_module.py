@@ -1,4 +1,9 @@
-"""Read a checkpoint's trace. The current code supplies the parts that earlier releases did not store."""
+"""Read a checkpoint's trace. The current code supplies the parts that earlier releases did not store.
+
+A trace records a module's variables and operations. A checkpoint has a full trace, a trace without *details* such as
+its buffers, or no trace. To fill the gaps, the current code is traced with the stored features and labels, which
+gives the *rebuilt* trace. A buffer's dense variable is flat, and has one marker before its values.
+"""
 
 from __future__ import annotations
 
@@ -72,14 +77,16 @@ def read_stored_module(
     rebuilt_spec = _rebuild_spec(spec, stored, job)
     rebuilt = Trace.decode(record_trace(rebuilt_spec))
     shapes = module_shapes(stored)
+    # _rebuild_spec() returns an equal spec both if nothing has changed and if the code rejects the stored features.
     has_stored_features = rebuilt_spec != spec or feature_names(stored) == feature_names(job)
 
     if has_stored_features and _has_variables(rebuilt, shapes):
+        # Without a version, the trace counts as lacking details, so its buffers are recovered below.
         trace = trace or replace(rebuilt, torch_version="")
         trace = replace(trace, declared={**rebuilt.declared, **trace.declared})
     elif trace is None:
         inputs = job_trace.inputs if feature_names(stored) == feature_names(job) else []
-        trace = Trace(inputs, _guess_variables(shapes, job_trace), [], 0, {})
+        trace = Trace(inputs, _guess_variables(shapes, job_trace), steps=[], logits=0, declared={})
 
     if trace.has_details:
         return StoredModule(trace)
@@ -102,6 +109,7 @@ def _rebuild_spec(spec: ModuleSpec, stored: ModelDescription, job: ModelDescript
 def _with_stored_features(
     spec: ModuleSpec, stored: ModelDescription, job: ModelDescription
 ) -> ModuleSpec:
+    """Return the spec with the checkpoint's features, in their stored order."""
     layout = spec.layout
     job_features = feature_names(job)
     job_fields = {field.name: field for field in layout.fields}
@@ -114,6 +122,8 @@ def _with_stored_features(
         if not feature.in_use:
             continue
 
+        # A feature with a slot has IDs. The others are numeric: still in the job, a removed vector or a removed
+        # number.
         if feature.slot is not None:
             last = 1 if feature.kind in ("history", "sequence") else None  # it is not stored
             removed = FidField(name, feature.slot, feature.table or "", longest=last)
@@ -202,6 +212,7 @@ def _recover_buffers(
     redrawn = []
     for name, stored_name in stored_names.items():
         buffer = rebuilt.buffers[name]
+        # Prefer the values in the stored trace. They also show whether the current code draws the same numbers.
         if name in rebuilt_values and stored_name in recorded:
             values[stored_name] = np.array(recorded[stored_name].values, buffer.dtype)
             if buffer.origin == "random" and not buffer.is_initial(values[stored_name]):
@@ -244,6 +255,7 @@ def _name_constants(trace: Trace, rebuilt: Trace, stored_names: Mapping[str, str
     def convert(argument: Argument) -> Argument:
         if not isinstance(argument, Constant):
             return argument
+        # Constants are visited in order, so the nth stored read of a form takes the name of the nth rebuilt read.
         names = reads.get((argument.dtype, argument.shape))
         return replace(argument, buffer=stored_names.get(names.popleft(), "") if names else "")
 

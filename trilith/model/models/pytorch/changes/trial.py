@@ -1,4 +1,10 @@
-"""Try a plan on random weights, to choose the weights that start at zero and to compare the logits."""
+"""Try a plan on random weights, to choose the weights that start at zero and to compare the logits.
+
+The plan has a *move* for each variable: the stored variable (None for a new one), and the matching indexes. A
+*version* is the stored or the job's module, as recorded operations with random weights. Its `first_results` lists the
+variables that those operations read, in order of use. Its `labels` is empty unless the labels have changed. The
+*silent* features are the added, removed and reset ones, which a comparison sets to zero.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +119,11 @@ class Trial:
                 self._new.weights[name][..., outputs.new] += shifts[move.source][outputs.stored]
 
     def _zero_new_weights(self) -> None:
-        """Zero the last weights on each new path. Two zeros in a row would never train."""
+        """Zero the last weights on each new path. Two zeros in a row would never train.
+
+        The variables are visited from the output backward. If zeroing some weights leaves the logits unchanged, as
+        when a later zero already blocks their path, they get their initial values back.
+        """
         new = self._new
         logits = self._logits(new)
         unread = [name for name in new.axes if name not in new.first_results]
@@ -126,6 +136,8 @@ class Trial:
 
                 previous_logits = logits
                 logits = self._logits(new)
+                # The logits cannot show the effect of an unread layer. Axis 0 has its outputs, and the others its
+                # inputs.
                 is_input_of_unread_layer = name in unread and added.axis > 0
                 if is_input_of_unread_layer or not logits.equal(previous_logits):
                     self._zeroed.setdefault(name, []).append(added)
@@ -177,8 +189,8 @@ class Trial:
 
             before = old_tensors[stored_number]
             now = new_tensors[number]
-            has_same_outputs = before.shape == now.shape and np.array_equal(*move.axes[0])
-            if has_same_outputs and not _are_close(before, now):
+            has_same_units = before.shape == now.shape and np.array_equal(*move.axes[0])
+            if has_same_units and not _are_close(before, now):
                 return f"the layer of {name} computes other values than before"
         return "the module computes other logits than before"
 

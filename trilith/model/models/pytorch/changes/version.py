@@ -1,4 +1,8 @@
-"""The stored or the changed version of a module, with the owners of its variables."""
+"""The stored or the changed version of a module, with the owners of its variables.
+
+A trace records a module's operations. The *owners* of an index are the features, labels, variables and operators that
+all its weights belong to, as a bit set. They identify the index after an edit has changed its position.
+"""
 
 from __future__ import annotations
 
@@ -124,7 +128,11 @@ def _random_weights(trace: Trace, seed: int) -> dict[str, F32]:
 def _share_with_siblings(
     trace: Trace, axes: dict[str, list[OwnerSets]]
 ) -> dict[str, list[OwnerSets]]:
-    """Give a layer that no example reached, such as a rare expert, the owners of a sibling with its shape."""
+    """Give a layer that no example reached, such as a rare expert, the owners of a sibling with its shape.
+
+    Siblings have the same name apart from one key or index, as do `module.experts.0.weight` and
+    `module.experts.1.weight`.
+    """
     for pattern in _MEMBER_PATTERNS:
         families = {
             name: (re.sub(pattern, r"\1", name, count=1), shape)
