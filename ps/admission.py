@@ -1,4 +1,12 @@
-"""Admission policies, which decide when a new feature ID gets an embedding."""
+"""Admission policies, which decide when a new feature ID gets an embedding.
+
+The count sketch is an array of 64-byte *lines*, and each ID hashes to one line. A line holds the number of the
+*period* in which it was last written (int64, or 0 if never), then the counters of that period, then those of the
+period before. Counters have 8 bits, or 16 if the sketch is *wide*. Only the current and the previous period count.
+
+The sketch's *clock* is an int64 array of its settings and state, indexed by the constants of ps.kernels.sketch. A
+period ends after half a window of event time, or when its count of distinct IDs (KEYS) reaches KEY_LIMIT.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +125,7 @@ class AdmissionFilter:
         # Address space is reserved for the largest size, so that growth moves nothing.
         self._max_lines = lines
         self._cells = _aligned_zeros(lines * sketch.LINE_BYTES)
+        # One bit per line, which is set if the line has changed since the last take_delta().
         self._dirty_lines: U64 = np.zeros(-(-lines // _WORD_BITS), dtype=np.uint64)
 
         self._clock = np.zeros(sketch.CLOCK_WIDTH, dtype=np.int64)
@@ -190,6 +199,7 @@ class AdmissionFilter:
 
         Return None if the feature's admission policy does not count occurrences.
         """
+        # See _policy_arrays() for the layout.
         kind = self._policies[2 * int(self._slot_policy[fid >> _SLOT_BITS])]
         if kind != admit.ADMIT_AFTER:
             return None
@@ -251,6 +261,8 @@ class AdmissionFilter:
         self._check_size(delta, self._line_count)
 
         clock = self._clock
+        # Each filter numbers its own periods. Align the two current periods at the higher number, so that every count
+        # keeps its age.
         period = max(int(clock[sketch.PERIOD]), delta.period)
         in_use = np.flatnonzero(self._line_periods)
         self._line_periods[in_use] += period - clock[sketch.PERIOD]
@@ -441,7 +453,10 @@ def _aligned_zeros(size_bytes: int) -> U8:
 
 
 def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
-    """Encode each feature slot's admission policy as the two arrays that ps.kernels.admit reads."""
+    """Encode each feature slot's admission policy as the two arrays that ps.kernels.admit reads.
+
+    The first maps a slot to a policy number n. The second has that policy's kind at 2n and its parameter at 2n + 1.
+    """
     slot_policy = np.zeros(_SLOTS, dtype=np.uint8)
     policy_numbers: dict[tuple[int, float], int] = {(admit.ADMIT_ALL, 0.0): 0}
     for slot, policy in slots.items():

@@ -63,6 +63,7 @@ class Route:
 def route_fids(fids: U64, shard_map: U16, shards: int) -> Route:
     order = np.empty(len(fids), dtype=np.int64)
     grouped = np.empty(len(fids), dtype=np.uint64)
+    # The kernel needs one spare entry after the shards + 1 bounds.
     starts = np.zeros(shards + 2, dtype=np.int64)
     group_by_shard(np.ascontiguousarray(fids), shard_map, order, grouped, starts)
     return Route(grouped, order, starts.tolist())
@@ -160,6 +161,7 @@ class RoutingClient(ShardHandle):
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
 
+        # A "small" pull omits the large layers, so it cannot show which variables are sliced.
         join = join_weights if dense == "small" else self._join_dense_slices
         return _MultiShardPull(routes, parts, join)
 
@@ -267,6 +269,7 @@ class RoutingClient(ShardHandle):
 
         split: list[dict[str, F32]] = [{} for _ in self.shards]
         for name, grad in grads.items():
+            # These two keys are not variables. They hold settings of the optimizer step, which every shard needs.
             if name in (BATCH_SHARE, STEP_SCALES):
                 for shard_grads in split:
                     shard_grads[name] = grad
@@ -280,6 +283,7 @@ class RoutingClient(ShardHandle):
         return split
 
     def _dense_owner_shard(self, name: str) -> int:
+        # The suffix WITH_STATE marks an update that includes optimizer state. It goes to the variable's own shard.
         if name not in self._dense_owners:
             self._dense_owners[name] = dense_owner_shard(
                 name.removesuffix(WITH_STATE), self._shard_map

@@ -24,6 +24,7 @@ _LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
 def check_gradient(where: str, grads: F32) -> None:
     """Raise NonFiniteGradientError if any gradient is NaN, infinite or above 1e15 in magnitude."""
     flat = as_kernel_input(np.asarray(grads, np.float32).ravel())
+    # Without the sign, float32 bit patterns sort like their magnitudes, and infinity and NaN sort last.
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
 

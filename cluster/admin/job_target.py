@@ -257,6 +257,7 @@ class JobTarget:
                 lambda is_done: "deleted" if is_done else "saved",
             )
 
+        # The first name is that of the model which this job trains.
         other_models = self._coordinator.models.names[1:]
         remaining = tuple(remaining_data(model, feature, checkpoints, other_models, job.plan))
         return ForgetReport(dry_run, feature, count, is_complete, remaining)

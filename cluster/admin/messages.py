@@ -138,8 +138,10 @@ class ReportCodec:
 def _field_converters(field: Any) -> tuple[_Change | None, _Change | None]:
     """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
+    # A scalar field needs no conversion, but a repeated one is decoded to a tuple.
     if kind is None:
         return None, tuple if is_repeated(field) else None
+    # Protobuf describes a map as repeated entries with a key and a value. Only the values are converted.
     if field.message_type and kind.GetOptions().map_entry:
         encode, decode = _field_converters(kind.fields_by_name["value"])
         encode_map = None if encode is None else partial(_map_values, encode)
@@ -157,6 +159,7 @@ def _map_values(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, 
     return dict(pairs) if change is None else {key: change(value) for key, value in pairs}
 
 
+# The (encode, decode) functions of the protobuf types that have no report class.
 _RULES: dict[str, tuple[_Change, _Change]] = {
     # protobuf 5 accepts no dict for a message in a map.
     "Metric": (lambda value: pb.Metric(value=value), _decode_metric),

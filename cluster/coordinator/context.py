@@ -107,6 +107,7 @@ class Publishing:
     def checkpoint(self) -> Cursor | None:
         """The checkpoint of the job's own model that replicas must serve, or None to keep their weights."""
         hold = self.hold
+        # If both a pause and a hold name a checkpoint, the older one applies.
         found = (self.pinned, None if hold is None else hold.checkpoint)
         return min((at for at in found if at is not None), key=age_sort_key, default=None)
 

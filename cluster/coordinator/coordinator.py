@@ -338,6 +338,7 @@ class Coordinator:
         """Return the most memory that any process needs for its leaders' unsaved changes."""
         servers = self.supervisor.seen.values()
         sizes = [server.unsaved_bytes for server in servers if server.role == "leading"]
+        # A fleet with shared CPUs runs all shards in one process, so their sizes add up.
         return max(sizes, default=0) if self.job.fleet.shared_cpu_count is None else sum(sizes)
 
     def _milestone(self) -> object:
@@ -352,6 +353,7 @@ class Coordinator:
             for server in self.supervisor.seen.values()
             if server.role == "leading" and server.status is not None
         ]
+        # Callers only compare the result with an earlier one, so the layout of these tuples does not matter.
         stream = stages.count("live"), job.ownership.is_in_history, self.is_finished
 
         replicas = job.members.replica_heartbeats()
@@ -374,15 +376,18 @@ class Coordinator:
         """
         job = self.job
         left_s = self.leadership.make_stall_timer(timeout_s)
+        # The damaged files that a fallback to an older checkpoint has already avoided.
         tried: set[str] = set()
 
         def should_stop_waiting() -> bool:
             return bool(self.leadership.damaged - tried) or job.lifecycle.stopped.is_set()
 
         while not job.leaders.wait_for_leaders(left_s(), should_stop_waiting):
+            # Progress extends the timer, so time may be left although the wait has timed out.
             if not should_stop_waiting() and (left_s() or job.leaders.has_all_leaders):
                 continue
             damaged = set(self.leadership.damaged)
+            # Give up unless newly found damage allows another fallback. A successor never falls back.
             if damaged <= tried or self._is_successor:
                 break
             tried |= damaged

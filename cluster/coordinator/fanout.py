@@ -81,6 +81,7 @@ class _CallsInFlight(Generic[K, T]):
                     requested.report_waiting(f"{name} to {self._what}")
             left_s -= _POLL_S
 
+            # Once the time is up, the first late callee that is granted more time extends the wait for all of them.
             if extend is not None:
                 for key, callee in self._callees.items():
                     if left_s <= 0 and key in self.keys and callee.is_up:

@@ -92,6 +92,8 @@ class HeartbeatHandler:
             return DesiredReplicaState(empty, stop=self.ending)
 
         job.members.record_replica(heartbeat)
+        # Withdrawals, models and deletions are sent as None if the replica already has them. A replica that holds
+        # only a part of the rows also gets the addresses of all parts, in `rows_at`.
         deletions = job.deletions.current
         return DesiredReplicaState(
             routing_table,

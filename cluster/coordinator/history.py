@@ -142,6 +142,7 @@ class HistorySwitch:
             return HistoryProgress(None, None)
 
         now_s = job.clock.monotonic_s()
+        # Restart the estimate if the progress has gone backward, as after a rollback.
         if self._first_progress is None or share < self._first_progress[0]:
             self._first_progress = (share, now_s)
         before, since_s = self._first_progress
@@ -167,6 +168,7 @@ class HistorySwitch:
                 later_records += offset
             else:
                 first_pass_records += offset
+        # Each pass has its own offsets. Dividing by the length of the first pass converts records to passes.
         later_passes = later_records / max(1, first_pass_records)
         return min(1.0, (first_pass + later_passes) / self._job.plan.train.passes)
 

@@ -54,6 +54,7 @@ class IntervalTimer:
 
     def is_due(self, now_s: float) -> bool:
         """Return whether the timer fires now, and if so schedule the next time."""
+        # Fire early if this poll is closer to the due time than the next one is expected to be.
         tolerance_s = min(now_s - self._polled_s, self._every_s) / 2
         self._polled_s = now_s
         if now_s < self._due_s - tolerance_s:
@@ -76,7 +77,10 @@ class Schedule:
         checkpoints: Checkpoints,
         is_worth_saving: Callable[[bool], bool],
     ) -> None:
-        """Create the schedule. `is_worth_saving` is the `is_wanted` of Checkpoints.commit()."""
+        """Create the schedule. `is_worth_saving` is the `is_wanted` of Checkpoints.commit().
+
+        Its argument is whether the workers' metrics are up to date. Checks before a checkpoint pass True.
+        """
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
@@ -99,6 +103,7 @@ class Schedule:
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
             every_s = seal_interval_s(job.shard_count, wanted_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
+            # This loop notes the count after its own seals, so a difference means that another thread has sealed.
             has_checkpoint_sealed = checkpoints.seals != seen_seals
             if has_checkpoint_sealed and ago_s < every_s / 2:
                 pause_s = every_s - ago_s
@@ -106,6 +111,7 @@ class Schedule:
                 continue
 
             began_s = job.clock.monotonic_s()
+            # The job is idle from `idle_from_s` on. Training and changes of leader postpone that time.
             activity = job.members.changes, job.leaders.routing_table.version
             if activity != last_activity:
                 last_activity = activity
@@ -204,6 +210,7 @@ class Schedule:
                 reported = None
 
     def _try_task(self, do: Callable[[], object]) -> str | None:
+        """Run a task, and return an error message to log, or None. Fatal errors set `state_error`."""
         try:
             do()
         except NonFiniteWeightsError as error:

@@ -170,6 +170,7 @@ def training_state(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
     if coordinator.is_finished:
         return "finished"
     if not job.leaders.has_all_leaders:
+        # `sources` is empty until this coordinator has elected its first leader.
         return "failing over" if coordinator.leadership.sources else "starting"
     return "training"
 

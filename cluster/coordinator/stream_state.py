@@ -25,6 +25,7 @@ def misaligned_in_checkpoint(manifest: Manifest) -> frozenset[str]:
 
 def misaligned_partitions(reached: Sequence[Positions]) -> frozenset[str]:
     """Return the partitions in which these shards' offsets differ. A missing offset is 0."""
+    # Collect the (name, offset) pairs that only one of two shards has. Pairs with the offset 0 prove no difference.
     differing = (item for other in reached[1:] for item in reached[0].items() ^ other.items())
     return frozenset(strip_pass_suffix(name) for name, offset in differing if offset)
 

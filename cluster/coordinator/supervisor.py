@@ -170,6 +170,7 @@ class Supervisor:
         }
         for name, status in statuses.items():
             job.record(status)
+            # `idle_s` is the time since the process last completed a piece of each kind of work.
             if "save" in status.idle_s:
                 job.store.record_write(status.idle_s["save"])
             if status.role == "leading" and status.status is not None:
@@ -249,6 +250,7 @@ class Supervisor:
         return is_leading and is_same_shard and _has_generation_of(status, leader)
 
     def _check_retiring_shards(self) -> None:
+        """Stop the surplus shards once all replicas follow the new layout, or the deadline has passed."""
         by_s = self._retire_by_s
         job = self._job
         if by_s is None:

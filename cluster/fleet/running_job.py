@@ -94,6 +94,7 @@ class RunningJob:
         # When an idle job's statistics are due, and the job's activity at the last refresh.
         self._last_refresh: tuple[float, object] = 0.0, None
 
+        # Each cache holds the time at which it expires, and the diagnosis.
         self._cached_underperformance: tuple[float, Underperformance | None] = float("-inf"), None
         self._cached_loop_problem: tuple[float, LoopProblem | None] = float("-inf"), None
         self._warn_at_s: dict[str, float] = {}
@@ -158,6 +159,7 @@ class RunningJob:
             self._tables.update(replies.results)
             return
 
+        # A stopped coordinator has closed its thread pool, so call the leaders directly.
         for shard, leader in leaders.items():
             with suppress(PsError):
                 self._tables[shard] = leader.instance.port.tables()

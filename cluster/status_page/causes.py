@@ -41,6 +41,8 @@ def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
         kinds = CAUSES.get(problem.kind, ())
         return next((first[kind] for kind in kinds if kind in first), None)
 
+    # The direct effects of each problem, by its id(), because two problems can be equal. A *family* is a problem
+    # followed by all its direct and indirect effects.
     effects: dict[int, list[Problem]] = {}
     roots: list[Problem] = []
     for problem in problems:

@@ -119,6 +119,7 @@ def _prediction_problems(job: JobSnapshot) -> Iterator[Problem]:
     positives = job.window_positives
     if calibration is None or not positives:
         return
+    # The relative standard error of a count of n positives is about 1 / sqrt(n).
     if abs(calibration - 1) > max(MISCALIBRATED, _BEYOND_LUCK / positives**0.5):
         way = "more" if calibration > 1 else "less"
         yield Problem(

@@ -138,6 +138,7 @@ class StatusHistory:
         known = {
             (replica.replica, replica.process): replica.counts.requests for replica in job.replicas
         }
+        # A new process of a known replica has no earlier counts, so all its requests are new.
         replicas = {replica for replica, _ in self._requests}
         new = [
             counts.since(self._requests.get((replica, process), RequestCounts()))
@@ -156,6 +157,7 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
         value = metrics.get(f"window_{name}")
         return _none_to_nan(metrics.get(name) if value is None else value)
 
+    # Find the name of the metric, such as "hr@10". The empty name matches nothing, and gives NaN.
     hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
     return Sample(
         examples_per_s=status.examples_per_s,

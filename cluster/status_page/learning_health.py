@@ -1,4 +1,7 @@
-"""Detect lost impressions and actions, a backlog, and stalls. A stream without new records is not a stall."""
+"""Detect lost impressions and actions, a backlog, and stalls. A stream without new records is not a stall.
+
+The joiner's status has its lifetime `counts`, and the same counts from about RECENT_MINUTES ago as `earlier`.
+"""
 
 from __future__ import annotations
 
@@ -62,28 +65,27 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
+    """Warn if many actions set no label, because they match no impression or arrive too late."""
     if job.joining is None or job.joining.counts is None or job.joining.earlier is None:
         return
     now = job.joining.counts
     earlier = job.joining.earlier
 
-    unmatched = now.actions_alone - earlier.actions_alone
-    late = now.actions_late - earlier.actions_late
-    period = f"In the last {RECENT_MINUTES} minutes"
-    total = now.actions - earlier.actions
-    if unmatched + late <= 0:
+    recent_total = now.actions - earlier.actions
+    recent_unmatched = now.actions_alone - earlier.actions_alone
+    recent_late = now.actions_late - earlier.actions_late
+    recent_lost = recent_unmatched + recent_late
+    if recent_lost <= 0:
         return
-    if total < _FEW_ACTIONS / _UNMATCHED_SHARE and unmatched + late < _FEW_ACTIONS:  # a quiet site
-        period = "So far"
-        total = now.actions
-        unmatched = now.actions_alone
-        late = now.actions_late
 
-    # Actions count as unmatched only after join.remember, when traffic may have changed. The expected part
-    # of a sampled log is therefore known only over all time.
-    unlogged = (1 - job.logged_share) * now.actions
-    deviation = (unlogged * job.logged_share) ** 0.5  # of a binomial count
-    if unlogged and now.actions_alone <= unlogged + 4 * deviation:
+    # A quiet site has too few recent actions to reach the threshold below, so judge it by its lifetime counts.
+    is_quiet = recent_total < _FEW_ACTIONS / _UNMATCHED_SHARE and recent_lost < _FEW_ACTIONS
+    period = "So far" if is_quiet else f"In the last {RECENT_MINUTES} minutes"
+    total = now.actions if is_quiet else recent_total
+    unmatched = now.actions_alone if is_quiet else recent_unmatched
+    late = now.actions_late if is_quiet else recent_late
+
+    if _sampling_explains_unmatched(now.actions, now.actions_alone, job.logged_share):
         unmatched = 0
 
     if unmatched + late >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
@@ -97,6 +99,17 @@ def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
             else "send feedback sooner, or lengthen the window in join.labels"
         )
         yield Problem("warning", text, advice, "loop")
+
+
+def _sampling_explains_unmatched(actions: int, unmatched: int, logged_share: float) -> bool:
+    """Return whether the unmatched actions can all belong to requests whose impressions were not logged.
+
+    The counts must cover the job's lifetime, because actions count as unmatched only after join.remember, when
+    traffic may have changed. The test allows four standard deviations of a binomial count.
+    """
+    expected = (1 - logged_share) * actions
+    deviation = (expected * logged_share) ** 0.5
+    return bool(expected and unmatched <= expected + 4 * deviation)
 
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
@@ -123,6 +136,7 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
 def _dropped_record_problems(
     subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
+    """Report the dropped impressions in `counts`, by reason. Any drop in `lately` makes the problem severe."""
     lost = sum(counts.values())
     tolerated = 0 if lately else _LOST_SHARE * total
     if lost > tolerated:

@@ -22,6 +22,7 @@ _STALE_S = 10.0
 _LAGGING_EPOCHS = 20
 # During resharding and rollback, shards briefly have no leader.
 _LED = ("training", "paused", "failing over", CATCHING_UP)
+# The phases in which replicas should have fresh weights.
 _PUBLISHING = ("training", "paused", "failing over", "resharding", "finished")
 
 
@@ -84,6 +85,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     if not job.wanted.standbys:
         return
 
+    # process_problems() already reports these shards. An instance has a name such as shard-3.1.
     with_absent_instance = {name.partition(".")[0] for name in job.absent}
     without_standby = [
         shard.shard
@@ -155,6 +157,7 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
     """Describe the versions of the live model that the replicas report during the guard's hold."""
+    # The guard's epoch is 0 until all ready replicas have reverted.
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
         return f"replicas serve model version {epoch:,} until the data is normal again"

@@ -1,4 +1,11 @@
-"""Convert counts that are restored from checkpoints to Prometheus counters, which may only fall to zero."""
+"""Convert counts that are restored from checkpoints to Prometheus counters, which may only fall to zero.
+
+A restore makes a count jump in either direction, although no work was done. Each series therefore exports the sum of
+the increases between its readings. If a restore may lie between two readings, the later one adds nothing, and only
+becomes the baseline for the next. A change of the job's generation is taken as the sign of a restore.
+
+For example, a new job reads 10 and 30, rolls back, and reads 5 and 12. It exports 10, 30, 30 and 37.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +55,17 @@ class MonotonicCounters:
         last = self._series.get(key)
 
         if last is None:
-            # Each shard reports its restored counts at a different time.
+            # In a resumed job, a first reading includes earlier runs, unless the series has appeared since the start.
+            # A shard's series never counts as new, because each shard reports its restored counts at a different time.
             is_new = family in self._complete and "shard" not in sample.labels
             exported = 0.0 if job.is_resumed and not is_new else count
         elif count == 0 and last.reading > 0:
-            return last.exported  # the process is being restored
+            # The process is being restored. Keep the old baseline, or the restored count would look like new work.
+            return last.exported
         elif last.generation is None or (last.reading and last.generation != status.generation):
-            exported = last.exported  # a restore can also move a count forward
+            # The last reading may precede a restore, which can also move a count forward, so only take a new baseline.
+            # A series that was still 0 after the start is exempt: its first increase counts in any generation.
+            exported = last.exported
         else:
             exported = last.exported + max(count - last.reading, 0)
 

@@ -283,10 +283,12 @@ def _unpack_header(header: bytes | memoryview, flags: int) -> FieldReader:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise _header_error(f"the header is not msgpack ({error})") from error
+    # The last argument is the number of fields that _header_and_arrays() writes.
     return FieldReader("block", fields, "header", 18 if flags & _COUNTED else 17)
 
 
 def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
+    """Read the fields in the order in which _header_and_arrays() writes them. Each number is the length of an entry."""
     block = Block(
         model=header.read_str(),
         shard=header.read_int(),
@@ -337,6 +339,7 @@ def _read_table(entry: FieldReader, body: _BodyReader) -> TableDelta:
     removed_fids = body.column(_U64, removed)
 
     def read_piece(first: int, row_count: int, removal_count: int) -> TableDelta:
+        """Read rows and removals from index `first`. A part with a count of 0 ignores `first`, which may exceed it."""
         removals = removed_fids(first if removal_count else 0, removal_count)
         row_range = (first if row_count else 0, row_count)
         return TableDelta(
@@ -388,6 +391,7 @@ def _read_filter(entry: FieldReader, body: _BodyReader) -> FilterDelta:
 
 def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
     """Return a delta's row count, width, state width and number of removed feature IDs."""
+    # -1 matches no shape, so IDs of the wrong rank fail the check.
     rows = delta.fids.shape[0] if delta.fids.ndim == 1 else -1
     shapes = (delta.last_seen_s.shape, delta.weights.shape[:1], delta.state.shape[:1])
     ranks = (delta.weights.ndim, delta.state.ndim, delta.removed.ndim)

@@ -123,6 +123,7 @@ def merge_filter_deltas(
 
 
 def _drop_expired_counts(change: FilterDelta) -> FilterDelta:
+    """Keep only the lines of the current and the previous period. Period 0 marks a line that was never written."""
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     is_unexpired = (periods > 0) & (periods >= change.period - 1)
     if is_unexpired.all():

@@ -54,6 +54,8 @@ class ChangeSet:
         self._count = 0
         self._grouped: tuple[I64, I64] | None = None
 
+        # The first `_count` entries of these columns hold one change per ID, and `_index` is a hash table from an ID
+        # to its entry. `kinds` tells removals from written rows. `weights` and `state` are flattened row by row.
         self.fids: U64 = np.empty(_FIRST_ENTRIES, dtype=np.uint64)
         self._build_index(_FIRST_ENTRIES)
         self.kinds: U8 = np.empty(_FIRST_ENTRIES, dtype=np.uint8)
@@ -102,6 +104,8 @@ class ChangeSet:
             return self._grouped
         order = np.empty(self._count, dtype=np.int64)
         starts = np.zeros(BUCKETS + 2, dtype=np.int64)
+        # Reuse the routing kernel, with each bucket as its own shard. It needs one spare entry at the end of
+        # `starts`.
         every_bucket = np.arange(BUCKETS, dtype=np.uint16)
         grouped = np.empty(self._count, dtype=np.uint64)
         group_by_shard(self.fids[: self._count], every_bucket, order, grouped, starts)
@@ -112,6 +116,7 @@ class ChangeSet:
         """Return the accumulated changes as one update: the newest rows, and the removed feature IDs."""
         n = self._count
         is_removed = self.kinds[:n] == merge.REMOVED
+        # Without removals, a slice avoids copying the columns.
         rows: slice | npt.NDArray[np.bool_] = ~is_removed if is_removed.any() else slice(0, n)
         return TableDelta(
             fids=self.fids[:n][rows],

@@ -169,6 +169,7 @@ class _LazyJoinedWeights(Mapping[str, F32]):
         variable = self.variables[name]
         if not isinstance(variable, _PendingSlices):
             return variable
+        # Threads that race here compute equal arrays, so no lock is needed.
         if variable.whole is None:
             variable.whole = np.concatenate(variable.slices).reshape(variable.shape)
         return variable.whole
@@ -203,7 +204,11 @@ def _group_slices(
 
 
 def _split_optimizer_state(value: DenseDelta) -> tuple[F32, F32]:
-    """Split optimizer state into per-element values, float32[k, size], and shared values."""
+    """Split optimizer state into per-element values, float32[k, size], and shared values.
+
+    The flat state is k arrays of the weights' size, followed by a few shared values such as Adam's step count. Every
+    slice has its own copy of the shared values.
+    """
     size = value.weights.size
     k = value.state.size // size
     return value.state[: k * size].reshape(k, size), value.state[k * size :]

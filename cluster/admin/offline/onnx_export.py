@@ -50,6 +50,7 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         require_compatible(loaded.document, "ONNX export")
         checkpoint = Checkpoint.of(resolve_job_config(loaded), location, manifest, _log_warning)
         _require_stored_labels(checkpoint)
+        # The graph contains only the dense variables, so no rows are loaded.
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
 
         plan = checkpoint.spec
@@ -92,6 +93,8 @@ def _log_warning(message: str) -> None:
 
 def _value_to_onnx(value: ValueFormula, predictions: Value) -> Value:
     """Add ValueFormula.expected() to an ONNX graph, with the shape [n, 1]."""
+    # Each term is a label's weight times its prediction, times the predictions of the labels that it is conditional
+    # on.
     terms = []
     for label, weight in enumerate(value.weights):
         terms.append(predictions.columns(label, label + 1) * float(weight))
@@ -106,6 +109,8 @@ def _output_names(plan: ModelSpec) -> tuple[str, ...]:
 
 
 def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
+    """Describe the pair counts for assets/features.py, with each key as (feature ID prefix, members)."""
+    # The first key has no members, and counts all examples. A salt of None marks a member that is an ID.
     members = [
         [member._asdict() | {"salt": getattr(member, "salt", None)} for member in key]
         for key in ((), *pairs.counted)
@@ -121,6 +126,7 @@ def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
 
 
 def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
+    """Return the contents of inputs.json. `files` maps each table to its Parquet file."""
     spec = plan.examples.features
     shard = plan.shards[0]
     for table in spec.tables.keys() - files.keys():

@@ -51,6 +51,7 @@ _DENSE = "dense.parquet"
 _COUNTED = "statistics.parquet"
 # Reserved slots of the statistics table. A test checks them against model.features.statistics.
 _SHARED_SLOTS = {65_533: "(all)", 65_534: "(pair)", 65_535: "(after)"}
+# A feature ID holds its slot, which numbers the feature, above this many bits that identify the value.
 _SLOT_BITS = 48
 _IDENTITY_MASK = (1 << _SLOT_BITS) - 1
 _MEMORY_BYTES = 256 << 20
@@ -108,8 +109,9 @@ def export_parquet(
 
     reader = CheckpointReader(source, manifest)
     files = table_file_names(manifest)
-    read = [*files, *inspectable_state_tables(manifest)]
+    tables_to_read = [*files, *inspectable_state_tables(manifest)]
     counts = dict.fromkeys(files, 0)
+    # The export omits the rows of deleted IDs and their label counts. model.json lists only the IDs themselves.
     deleted = deleted_fids = _deleted_fids(source, manifest)
     if len(deleted):
         from trilith.model.deleted_ids import label_count_keys
@@ -124,14 +126,16 @@ def export_parquet(
             writers[table] = stack.enter_context(pq.ParquetWriter(sink, schema))
         statistics_file = _StatisticsFile(manifest, destination, stack)
 
-        windows = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
-        for done, window in enumerate(windows, start=1):
-            tables = reader.read_rows(*window, read)
+        # Read one range of buckets at a time, to bound the memory.
+        bucket_ranges = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
+        for done, buckets in enumerate(bucket_ranges, start=1):
+            tables = reader.read_rows(*buckets, tables_to_read)
             for table, stored in tables.items():
                 is_deleted = np.isin(stored.fids, deleted)
                 if is_deleted.any():
                     tables[table] = select_rows(stored, np.flatnonzero(~is_deleted), np.arange(0))
 
+            # Take out the tables of names and of statistics. Each remaining table has its own file.
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
                 rows = tables.pop(table, None)
@@ -144,7 +148,7 @@ def export_parquet(
                 counts[table] += int(alive.sum())
                 if alive.any():
                     writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
-            on_progress(done, len(windows))
+            on_progress(done, len(bucket_ranges))
 
     _write_dense(reader, destination)
     for name, content in (beside or {}).items():
@@ -213,6 +217,7 @@ class _StatisticsFile:
 
 
 def _timestamp_array(seconds: I64) -> Any:
+    """Convert Unix seconds to timestamps, with null for negative values."""
     return pa.array(seconds, pa.timestamp("s", "UTC"), mask=seconds < 0)
 
 

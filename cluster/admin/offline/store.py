@@ -394,6 +394,7 @@ def _coordinator_wait_message(
     has_expired = now_us >= record.renewed_us + record.lease_us
     if has_expired:
         return None
+    # A lease that is neither released nor expired is invalid only if its holder is known to have died.
     if not record.is_valid(now_us):
         return (
             f"the coordinator of {job} has died ({process}); Ray restarts it if its head node is up"

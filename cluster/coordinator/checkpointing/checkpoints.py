@@ -1,4 +1,14 @@
-"""Create model versions and checkpoints. Shard leaders save their changes, then the coordinator commits."""
+"""Create model versions and checkpoints. Shard leaders save their changes, then the coordinator commits.
+
+A checkpoint needs worker state (offsets and metrics) that matches its weights. To request that state, the coordinator
+increments `state_request`, and each worker echoes the number as `responded` in a heartbeat. If the fleet
+`stops_at_checkpoints`, workers also pause while `is_cutting` is set, and the shards end the epoch during that pause.
+This is called a *cut*. Otherwise training continues, and the commit waits for the metrics to catch up.
+
+Large dense layers are part of only some model versions. `Layers` flags name their readers: SERVED for replicas, SAVED
+for standbys and the store, and OMITTED for neither. None in place of the flags means that every version has the
+layers. `whole` means that a checkpoint must include every shard.
+"""
 
 from __future__ import annotations
 
@@ -101,6 +111,7 @@ class Checkpoints:
 
         self._commit_lock = threading.RLock()
         self._seal_lock = threading.Lock()
+        # By shard: the row count of each table at the last save, and the signature of the last fault.
         self._rows: dict[int, Mapping[str, int]] = {}
         self._last_errors: dict[int, str] = {}
         # A counter that is incremented to ask the workers to report their state for a checkpoint.
@@ -181,6 +192,7 @@ class Checkpoints:
         """
         with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
+            # If the outcome of the previous commit is unknown, commit even without changes.
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
 
@@ -410,6 +422,7 @@ class Checkpoints:
     def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
+        # After a cut, save no later epoch, because the worker state describes exactly this one.
         upto = saved.epoch if saved.is_cut else None
         responses = job.saving.call_all(
             "save",

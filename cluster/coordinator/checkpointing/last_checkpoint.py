@@ -80,6 +80,8 @@ class LastCheckpoint:
         try:
             for _ in range(_ATTEMPTS):
                 crash_point("last_checkpoint.wait")
+                # Every new leader changes the version. If it differs, the current leaders are not known to have
+                # reached the end. A job that is stopped in mid-stream does not wait, because its deadline has passed.
                 if finished != job.leaders.routing_table.version:
                     finished = self._wait_until_done(deadline_s, reporter)
 

@@ -41,6 +41,7 @@ class SavingBudget:
         for heartbeat in heartbeats:
             key = heartbeat.worker, heartbeat.process
             total_s = sum(heartbeat.stages.get(stage, 0.0) for stage in ("pull", "compute", "push"))
+            # The first heartbeat of a process only sets its baseline.
             self._training_s += total_s - previous_s.get(key, total_s)
             self._reported_s[key] = total_s
 

@@ -152,6 +152,7 @@ def _expiring_rows(
     tables = {} if plan is None else {spec.name: spec for spec in plan.shards[0].tables}
     policies = tables[table].slots if tables else ()
     ttls = [policy.ttl_s for policy in policies if slot in (None, policy.slot)]
+    # A TTL of None means that the rows never expire, so no time can be given.
     ttl_s = None if None in ttls else max(filter(None, ttls), default=None)
 
     until = "they expire in event time" if ttl_s else "a TTL, eviction or reset removes them"

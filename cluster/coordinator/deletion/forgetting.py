@@ -1,4 +1,9 @@
-"""Delete IDs from a running job, and purge their rows from its shards (docs/design/state.md#deletions)."""
+"""Delete IDs from a running job, and purge their rows from its shards (docs/design/state.md#deletions).
+
+A deletion maps columns to the identities of their deleted IDs. forget() saves the IDs as *pending*, and the
+coordinator's purge loop then calls purge(). An ID stops being pending once it is saved with an epoch that lacks its
+rows.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +75,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
     def read(table: str, fids: U64) -> list[F32]:
         return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
 
+    # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
     for step_tables, chunks in purge_steps(users, items, tables, read):
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3

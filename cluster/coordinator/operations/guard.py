@@ -90,6 +90,7 @@ class PublishingGuard:
         self._windows = GuardWindows(columns, plan.window_s, until_us)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
+        # The index of the last guard window that was closed, or -1 before the first.
         self._latest_window = -1
 
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
@@ -174,7 +175,11 @@ class PublishingGuard:
         self._is_released.set()
 
     def _report_unchecked_windows(self) -> None:
-        """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range."""
+        """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range.
+
+        `_windows` collects the skipped guard windows in a range, which this method clears once it is reported or
+        ignored. Checks have resumed if the range has stopped growing and a later guard window has closed.
+        """
         before = self._unchecked
         skipped = self._windows.skipped
         # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing while
@@ -240,6 +245,7 @@ class PublishingGuard:
         beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
         latest = job.members.worker_heartbeats()
         switch = self._coordinator.history_switch
+        # First record the final statistics of the history stage, whose heartbeats newer ones may have replaced.
         while switch is not None and switch.heartbeats:
             _, last = switch.heartbeats.popitem()
             if last.observed is not None:
@@ -259,6 +265,7 @@ class PublishingGuard:
         return {} if awaited else live
 
     def _record_checkpoint(self) -> None:
+        """Track the newest complete checkpoint of each guard window, so that it can later be marked as good."""
         newest = self._job.store.newest
         is_held = self._job.publishing.hold is not None
         rolled_back = self._coordinator.rolled_back
@@ -302,9 +309,12 @@ class PublishingGuard:
             self._later_checkpoints.clear()
 
     def _handle_ongoing_hold(self) -> None:
+        """Continue the hold, roll back or end the hold, after a guard window has closed."""
         guard = self._guard
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
         if rolls_back and self._good_checkpoint is not None:
+            # Wait while the data itself is anomalous. Since the shards train on it, any earlier rollback must be
+            # repeated.
             if not guard.is_model_only_anomaly:
                 self._has_rolled_back = False
                 return
@@ -418,6 +428,7 @@ class PublishingGuard:
             )
 
     def _restore_baseline(self) -> None:
+        """Protect the guard's checkpoints from pruning, and restore its baseline and any hold from the store."""
         job = self._job
         if job.plan.store is None:
             return
@@ -439,6 +450,7 @@ class PublishingGuard:
                 job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
 
         hold = job.publishing.hold
+        # Either the snapshot `last-good` or the saved hold shows that publishing was held.
         if held is None and hold is None:
             return
         self._good_checkpoint = held or job.publishing.checkpoint

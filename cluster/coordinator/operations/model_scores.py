@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.summary import WindowSummary
 
+    # Metrics by the (begin_us, end_us) of their range of event time.
     Windows = Mapping[tuple[int, int], WindowSummary]
 
 # With fewer windows, the variance of the differences is too unreliable.
@@ -95,6 +96,7 @@ def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[
             by_label = {
                 label.name: compare({label.name: 1.0}) for label in earnings.spec.summed_labels
             }
+            # A comparison is (requests, value per request, difference, margin).
             labels = {label: result[1] for label, result in by_label.items() if result is not None}
             values[name] = ModelValue(*outcome, labels)
     return values, pending
@@ -128,6 +130,7 @@ def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
 
 
 def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
+    # Choose a measure that both models have: hit rate without labels, GAUC with impressions, and otherwise AUC.
     spec = replace(
         metrics.spec,
         ranked=(0,),
@@ -147,6 +150,7 @@ def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> 
 
     sizes, values, of_live = np.array(common).T
     loss = 1 - float(np.average(values, weights=sizes))
+    # The loss is 1 - quality, so the model's loss minus the live loss is the live quality minus the model's.
     difference = _mean_and_margin(of_live - values, sizes)
     return ModelScore(int(sizes.sum()), None, None, None, *difference, spec.loss_name, loss)
 
@@ -172,6 +176,7 @@ def _ranking_by_window(
 def _mean_and_margin(differences: F64, weights: F64) -> tuple[float, float | None]:
     margin = None
     if len(weights) >= _LEAST_WINDOWS:
+        # Entry 0 is the mean of all windows, and each later entry leaves some of the data out.
         means = leave_one_out_sums(differences * weights) / leave_one_out_sums(weights)
         margin = jackknife_margin(means[1:], level=_LEVEL)
     return float(np.average(differences, weights=weights)), margin

@@ -109,6 +109,7 @@ def add_model(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
             "or remove that model first"
         )
+    # A challenger may use this job's store only to rank the same model's predictions by another value formula.
     has_other_value = (
         model.shares_replica and model.features.value != job.plan.examples.features.value
     )
@@ -279,6 +280,7 @@ def _check_model_ready(
             f"{name} has not trained on anything yet; wait until its job has trained on some data"
         )
     behind_s = max(behind)
+    # The negated form also rejects a limit of NaN.
     if not behind_s <= max_behind_s:
         over = {"vanished": "has died", "ended": "has ended"}.get(trainer)
         todo = "check that its job is running and wait until it catches up"

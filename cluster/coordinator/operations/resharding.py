@@ -77,6 +77,7 @@ def reshard(
     job = coordinator.job
     supervisor = coordinator.supervisor
     _validate_reshard(coordinator, shards, is_detour=is_detour)
+    # This raises early if the cluster can never have the capacity.
     job.fleet.describe_capacity(shards)
 
     running_shards = _running_shard_count(job)
@@ -89,6 +90,7 @@ def reshard(
             store, specs = _validate_reshard(coordinator, shards, is_detour=is_detour)
             return _reshard(coordinator, store, specs, reporter)
     except BaseException:
+        # The new layout did not take effect, so stop only the instances that step 1 added.
         if job.shard_count != shards:
             job.fleet.retire(max(running_shards, job.shard_count))
         raise

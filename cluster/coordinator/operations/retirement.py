@@ -1,4 +1,9 @@
-"""Move the offsets of deleted input files from the shards to the store, and back if they return (docs/design/checkpoints.md#retention)."""
+"""Move the offsets of deleted input files from the shards to the store, and back if they return (docs/design/checkpoints.md#retention).
+
+Shards keep an offset for every file that they have trained on. To *retire* the offsets of files that the source no
+longer lists, the coordinator writes them to a file in the store. Each move first expands the earlier retired offsets,
+and then retires those that are still unlisted. This also restores the offsets of files that have returned.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +107,7 @@ class OffsetRetirement:
         for name, offset in retired.items():
             positions[partition_name_in_pass(file, pass_number(name))] += offset
         worker = present.worker if state is None else state.without_partitions(retired).encode()
+        # A target without shards tells the leaders to keep their weights.
         return replace(present, shards=(), positions=dict(positions), worker=worker)
 
 

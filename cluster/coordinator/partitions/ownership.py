@@ -93,6 +93,8 @@ class Partitions:
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
             self.drifting = self.source.drifting_columns()
+        # Add the unlisted uneven partitions of this stage. A partition's name shows its stage, and 1 is a dummy
+        # offset.
         gone = sorted(self.uneven.difference(listed))
         return [*listed, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
 
@@ -204,12 +206,16 @@ class PartitionOwnership:
         self._listing_lock = threading.Lock()
         self._lock = threading.Lock()
         self._owners: dict[int, _Owner] = {}
+        # The partition names from the latest listing, those last saved to the store, and those that have offsets.
         self._known_partitions: tuple[str, ...] = ()
         self._saved_names: tuple[str, ...] = ()
         self._in_use: frozenset[str] = frozenset()
+        # The time of the latest listing. None makes the next rebalance() list the partitions.
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
 
+        # Offsets of deleted input files are *retired* to files in the store. These attributes hold the names of those
+        # files, the retired partitions without their pass suffixes, and their offsets.
         self._retired_files: list[str] = []
         self._retired: set[str] = set()
         self._retired_offsets: Positions = {}
@@ -335,6 +341,7 @@ class PartitionOwnership:
                 )
                 self._polled_s = self._clock.monotonic_s()
             self.skips = dict(skips)
+            # Only future assignments have such a generation, so late heartbeats of the revoked ones are ignored.
             self._members.reset(state, self._store.generation + 1)
             self._owners = {}
             if changes_stage:
@@ -398,6 +405,8 @@ class PartitionOwnership:
     def _rebalance_partitions(
         self, live: dict[int, str], limit: int, *, takes_turns: bool
     ) -> list[int]:
+        """Assign partitions to at most `limit` of the `live` workers, and return those with a new assignment."""
+        # The partitions of each worker whose process is still the one that received them.
         before = {
             worker: owner.assignment.partitions
             for worker, owner in self._owners.items()

@@ -81,6 +81,8 @@ class Parallelism:
         first, first_us, first_s = self._sample_start
         added = examples - first
         elapsed_s = (event_ts_us - first_us) / 1e6
+        # Let the current sample grow until it is long enough. Start a new one at once if its start has no event time,
+        # or if a rollback has lowered the count.
         if first_us and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
 
@@ -124,6 +126,7 @@ class Parallelism:
         self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
         elapsed_s = examples / median_low(self._sampled_rates)  # the median discards an outlier
 
+        # The mean rate is the ratio of two sums that decay exponentially in event time.
         kept = exp(-elapsed_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
         self._recent_s = kept * self._recent_s + elapsed_s
@@ -173,6 +176,7 @@ class Parallelism:
         if (workers - 1) * batch <= lag_s * self._rate:
             return WorkerLimit(workers)
         active = _floor_power_of_two(1 + lag_s * self._rate / batch)
+        # Solve the same inequality for the rate at which the number of workers next increases.
         due = ceil((min(2 * active, workers) - 1) * batch / lag_s)
         need = f"{due:,} examples per second of event time"
         return WorkerLimit(active, f"{cause}; more workers start at {need}, {remedy}{_OVERRIDE}")

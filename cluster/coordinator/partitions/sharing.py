@@ -59,6 +59,8 @@ class Sharing:
 
         source, _ = source_for_partitions(self._source, names)
         is_live = source.is_live
+        # The number of workers that could read separate partitions at once. If it is not the bottleneck, taking turns
+        # gains nothing.
         parallel = len(names) if is_live or self._are_parallel(source, names) else 1
         if parallel > limit.workers or parallel >= workers:
             return limit, False

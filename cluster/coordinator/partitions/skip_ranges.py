@@ -1,4 +1,9 @@
-"""Validate the stream ranges that a job skips after a rollback."""
+"""Validate the stream ranges that a job skips after a rollback.
+
+`Skips` maps each partition to half-open ranges (begin, end) of offsets. Under the special key EVENT_TIME, the ranges
+are event times in microseconds. A manifest lacks the offsets of deleted input files, which load_retired_offsets()
+adds from the store.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +126,7 @@ def _find_partition(name: str, known: Sequence[str]) -> str:
 
 def _trained_ranges(manifest: Manifest, skips: Skips, passes: int) -> Skips:
     """Return the parts of these ranges that any shard of the checkpoint trained on, in any pass."""
+    # Clip the ranges to the part that the checkpoint has passed, and then remove the ranges that it skipped.
     behind = {
         partition: tuple(
             (begin, min(end, _max_position(manifest, partition))) for begin, end in ranges
@@ -149,6 +155,7 @@ def _last_epoch_before_skips(store: CheckpointStore, skips: Skips, passes: int) 
 
 
 def _max_position(manifest: Manifest, partition: str) -> int:
+    """Return the first offset or event time that no shard of the checkpoint has trained on."""
     if partition == EVENT_TIME:
         return manifest.event_ts_us + 1
     return max(

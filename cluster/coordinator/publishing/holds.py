@@ -1,4 +1,9 @@
-"""Pause training, pause or hold publishing, and keep that state in the store (docs/design/replicas.md#guard)."""
+"""Pause training, pause or hold publishing, and keep that state in the store (docs/design/replicas.md#guard).
+
+An operator *pauses* publishing, and the guard *holds* it. While either applies, replicas serve a fixed checkpoint of
+each model. Such a checkpoint is *pinned*: a snapshot in its store protects it from pruning. The store's serving
+record lists the pauses, the hold and these checkpoints for the next coordinator.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +91,7 @@ class HoldManager:
         if cursor is not None and not self._is_servable(cursor):
             cursor = None
 
+        # A successor's replicas still have their weights. Those of a new run need a checkpoint to stay paused at.
         state.is_paused = held.is_paused and (is_successor or cursor is not None)
         if held.reasons and job.plan.guard and job.plan.serve.replicas:
             state.hold = Hold(held.reasons, held.since_us)
@@ -166,11 +172,13 @@ class HoldManager:
         with self._lock:
             self._changes += 1
             was_on = state.is_enabled
+            # Keep serving the same checkpoint if the hold that chose it ends during a pause.
             state.pinned = state.checkpoint
             if is_paused is None:
                 state.hold = hold
             else:
                 state.is_paused = is_paused
+            # Unless publishing stays suspended, no checkpoint of the earlier state applies any longer.
             if was_on or state.is_enabled:
                 state.since_us = self._job.clock.now_us()
                 state.pinned = None
@@ -189,6 +197,7 @@ class HoldManager:
                     self._checkpoints.commit()
             newest = job.store.newest
             with self._lock:
+                # Pin only if the same pause is still in effect and has no checkpoint yet.
                 is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
                 if is_due and newest is not None and newest.includes_all_shards:
                     state.pinned = newest.at
@@ -258,7 +267,10 @@ class HoldManager:
         )
 
     def _pin_other_model(self, model: FollowedModel, change: int) -> None:
-        """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
+        """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data.
+
+        `change` is the value of `_changes` when this save began. If the state has changed since, nothing is pinned.
+        """
         state = self._job.publishing
         catalog = CheckpointCatalog(open_location(model.store))
         hold = state.hold

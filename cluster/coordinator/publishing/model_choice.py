@@ -202,6 +202,8 @@ class ServedModelSet:
         while self.faults and not self._job.lifecycle.stopped.wait(_RETRY_S):
             if self._reload_failed_models():
                 try:
+                    # The record is unchanged, but its new version makes replicas fetch the model that is now
+                    # readable.
                     self.update_models(lambda record: record)
                 except PsError as error:
                     self._job.notify(f"cannot save the list of served models: {error}")

@@ -76,6 +76,8 @@ class TrainerLeaseMonitor:
         before = self._newest
         self._newest = record
         self._last_renewal_s = self._clock.monotonic_s()
+        # The first record may be old, but its timestamp is comparable only if it comes from this machine. A different
+        # nonce means a new holder, whose renewal interval is not known yet.
         if before is None:
             if record.holder.is_same_machine_and_boot():
                 self._last_renewal_s -= max(0.0, (self._clock.now_us() - record.renewed_us) / 1e6)
@@ -88,6 +90,7 @@ class TrainerLeaseMonitor:
 
     def _trainer_state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
         lease_s = record.lease_us / 1e6
+        # None means that this machine cannot see the holder's process.
         is_running = record.holder.is_running()
         if record.released:
             return "ended"

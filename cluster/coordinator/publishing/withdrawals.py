@@ -1,4 +1,8 @@
-"""Save changes to a job's withdrawn items, and send them to its replicas."""
+"""Save changes to a job's withdrawn items, and send them to its replicas.
+
+The list records for each item whether it is withdrawn, and the time of that decision. Every save raises the list's
+version, and replicas report the version that they have in their heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ class WithdrawalList:
     def _save(self, changes: Sequence[WithdrawalChange]) -> Withdrawals:
         """Apply the waiting batch and these changes, and return the saved list. The caller holds the lock."""
         if self._batch:
+            # Merge the batch into one change. None of its items is withdrawn, as _can_wait() has checked.
             keys, times_us = np.hstack(self._batch)
             changes = [WithdrawalChange(keys, False, times_us), *changes]
         changed = self.current.apply(changes)
@@ -92,9 +97,11 @@ class WithdrawalList:
         if self._failed_writes or len(self.current.keys) < _LONG_LIST:
             return False
         is_update = change.only_reverses or isinstance(change.times_us, np.ndarray)
+        # No item may be withdrawn, either now (the first result of look_up()) or by the change.
         return is_update and not np.any(self.current.look_up(change.keys)[0] | change.is_withdrawn)
 
     def _save_batch(self, batch: object) -> None:
+        """Retry until this batch is saved. Every successful save replaces `_batch` with a new list."""
         while not self._job.lifecycle.stopped.wait(_BATCH_S) and batch is self._batch:
             with suppress(PsError):  # after a failed write, callers get the error
                 self.change([], wait=False)

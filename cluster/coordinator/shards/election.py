@@ -83,6 +83,7 @@ def _is_up_to_date(candidate: Candidate, shard: int, shards: int, saved: Cursor)
 
 def has_uncommitted_rollback(status: ShardServerStatus, saved: Cursor) -> bool:
     """Return whether a shard server has applied a rollback that was never committed to the checkpoint store."""
+    # `rolled_back_at` is the generation of the rollback. A commit would have saved that generation or a later one.
     return status.rolled_back_at > saved.generation
 
 

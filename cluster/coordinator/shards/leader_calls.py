@@ -25,6 +25,7 @@ def call_all_leaders(
     ask: Callable[[ShardPort], R],
     requested: WaitReporter = NO_REPORTER,
 ) -> list[R]:
+    """Return the results of `ask` in shard order. Raises the first error, or ShardUnavailableError."""
     led = job.leaders.by_shard()
     if len(led) < job.shard_count:
         missing = [shard for shard in range(job.shard_count) if shard not in led]

@@ -38,6 +38,7 @@ class DeletionList:
         try:
             changed = update(self.current)
             if changed.ids:
+                # The store adds 1 to this version. The write counts as failed until it returns.
                 changed = replace(changed, version=changed.version + self._failed_writes)
                 self._failed_writes += 1
                 self.current = self._store.save_deletions(changed)

@@ -31,6 +31,7 @@ class _MergedStateCache:
     at_s: float
 
     def is_merged_from(self, states: list[WorkerState]) -> bool:
+        """Return whether the states are the same objects as before. New reports replace them instead of changing them."""
         return len(states) == len(self.states) and not any(map(is_not, states, self.states))
 
 
@@ -40,6 +41,8 @@ class _MergeInputs:
 
     carried: The totals from the checkpoint and from partition assignments that have ended.
     since: The oldest assignment number that counts. Older ones were rolled back or are already in `carried`.
+    prior_examples: The examples in the job's total that the shards' own count does not include.
+    counted: The highest offset of each partition up to which workers have reported metrics.
     last: Each worker's latest heartbeat.
     polled_s: When the latest poll of the shards began. Their count and the workers' must reach `expected` by `due_s`.
     corrected: The true count of examples, while that of the workers is wrong.
@@ -111,6 +114,7 @@ class Members:
                 must_match |= min(reported, applied) < counting.expected
                 counting.expected = max(reported, applied)
                 counting.due_s = polled_s + _REPORT_S
+            # The shards' count is the true one. It overrides that of the workers until both agree again.
             counting.corrected = applied if must_match and reported != applied else None
 
     def resize(self, workers: int, replicas: int) -> None:
@@ -248,6 +252,7 @@ class Members:
             return self._changed.wait_for(holds, timeout_s)
 
     def _record_worker_state(self, report: WorkerHeartbeat) -> None:
+        """Record a worker's totals for its assignment, which replace its earlier totals for that assignment."""
         counting = self._counting
         if report.generation is None or report.generation < counting.since:
             return
@@ -270,6 +275,7 @@ class Members:
             counting.since = report.generation
             counting.last.clear()
         elif is_new_assignment and before is not None:
+            # The worker now counts from zero, so carry over the totals of its previous assignment.
             states = [state for state in (counting.carried, before.state) if state is not None]
             counting.carried = merge_states(states)
 

@@ -205,6 +205,7 @@ class LocalRun(CloseOnExit):
         self.fleet.start_workers(self.coordinator, stop)
 
         failure = self._monitor_training(stop, hold=hold)
+        # Leave the job running, so that the caller can continue with serve_until_stopped().
         if failure is not None and hold:
             raise failure
         progress = self._finish(to_end=failure is None and not stop.is_set())
@@ -249,6 +250,7 @@ class LocalRun(CloseOnExit):
             self.coordinator.simulate_crash(0.0)
         self.coordinator.job.store.close()
         self.fleet.close()
+        # This is the folder of examples that await delayed labels. It is unrelated to the waiting process.
         waiting = self.coordinator.plan.train.waiting
         if waiting is not None:
             waiting.close()

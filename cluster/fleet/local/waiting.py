@@ -108,10 +108,12 @@ class WaitingProcess:
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
         self._record = ServingRecord()
+        # The checkpoint that was loaded for the current pause or hold of publishing, if any.
         self._held_at: Cursor | None = None
         self._models = ServedModels(0, plan.name)
         self._deletions = NO_DELETIONS
         self._reported: dict[str, str] = {}
+        # After hand_over(): this process's coordinator, and the function that connects to its shards.
         self._fleet: tuple[ReplicaCoordination, Connect] | None = None
 
     def __enter__(self) -> Self:
@@ -150,6 +152,7 @@ class WaitingProcess:
             except StoreInUseError:
                 free_since_s = None  # another waiting process was faster
             except (AdminStartError, ServerStartError):
+                # The previous process may still have its ports, so retry for a while after its lease is free.
                 if free_since_s is None or now_s - free_since_s > _PORTS_S:
                     raise
             except StoreUnavailableError as error:
@@ -228,6 +231,7 @@ class WaitingProcess:
 
         oldest = min(checkpoints, key=age_sort_key, default=None)
         if oldest is not None and oldest != self._held_at:
+            # If loading fails, the next poll must load again.
             self._held_at = None
             manifest = catalog.read(oldest)
             self._load_into_replicas(catalog.manifest_avoiding_damage(manifest, ()) or manifest)

@@ -106,7 +106,8 @@ class JobActorFactory:
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
         needs = self.job.config().cluster.resources.events
-        arguments = (self.job, place.token, False)
+        is_first = False  # the command that launched the run has created the first events actor
+        arguments = (self.job, place.token, is_first)
         return make_events_actor(self.job.name, EventsActor, arguments, needs, place.node_id())
 
     def _require_model(self) -> TrainedModel:

@@ -1,4 +1,8 @@
-"""Determine whether the cluster has capacity for more processes or a new run: now, later or never."""
+"""Determine whether the cluster has capacity for more processes or a new run: now, later or never.
+
+A Ray *bundle* maps resource names to the amounts that one process needs, and a placement group reserves a list of
+bundles. Bundles that Ray has not placed yet are counted under the empty node ID, which matches no machine.
+"""
 
 from __future__ import annotations
 
@@ -152,6 +156,7 @@ def unplaceable_groups(
         (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
     ]
     wishes += [(None, request) for request in requests]
+    # Place the processes that need a certain machine first, and then the hardest groups.
     wishes.sort(key=lambda wish: (wish[0] is not None, placement_difficulty(wish[1])), reverse=True)
 
     missing = []
@@ -177,6 +182,7 @@ def can_autoscale() -> bool:
     if not is_autoscaler_v2() and not has_autoscaled_nodes(autoscaler_report() or {}):
         return False
 
+    # Ask the head whether its autoscaler can get machines. If that fails, assume that it can.
     port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
     task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(is_fixed_size_cluster).remote(
         port
@@ -235,6 +241,7 @@ def describe_free() -> str:
 def _held_resources(
     job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str] = ()
 ) -> defaultdict[str, Counter[str]]:
+    """Return the job's resources by node ID, including `beside` and excluding the groups named in `but`."""
     held = defaultdict[str, Counter[str]](Counter)
     for node_id, bundle in beside:
         held[node_id].update(bundle)

@@ -72,9 +72,12 @@ class ClusterRun:
         self._message_cursor: tuple[str | None, int] = (None, 0)
         # The latest addresses of each service, by the start of the message that announces them.
         self._announced: dict[str, set[str]] = {}
+        # Whether finish() has succeeded, and whether monitor() has seen the stream end without a failure.
         self._has_finished = self._has_reached_end = False
         self._reported_step: str | None = None
+        # The name by which the coordinator tells this command from others that poll it.
         self._name = secrets.token_hex(8)
+        # The final result, if a poll has shown that another command ended the run.
         self._result: JobResult | None = None
         self._is_detached = False
 
@@ -123,6 +126,7 @@ class ClusterRun:
                 if isinstance(poll.failure, EventsDownError):
                     raise poll.failure
 
+                # A poll is quiet if it brings neither examples nor messages. -1 means that the job is still starting.
                 before = examples
                 examples = poll.progress.examples if poll.progress else -1
                 is_quiet = examples >= 0 and examples == before and not poll.said
@@ -198,6 +202,7 @@ class ClusterRun:
             ]
         except RayError:  # the head is unreachable
             return True
+        # A replica without a state has not responded. It counts only if the run has finished starting.
         return any(
             replica.may_be_serving and (self.has_begun or replica.state is not None)
             for replica in replicas
@@ -209,6 +214,7 @@ class ClusterRun:
         coordinator = find_coordinator(name)
         if coordinator is not None:
             return bool(actor_id(coordinator) != actor_id(self._coordinator))
+        # A replica `is_behind` once a replacing command has detached it from its run.
         states = (replica.state for replica in find_replicas(name) if replica.run == self._run)
         return is_being_replaced(name) or any(state and state["is_behind"] for state in states)
 
@@ -262,6 +268,7 @@ class ClusterRun:
         before = self._message_cursor[1] if self._message_cursor[0] == poll.process else 0
         self._message_cursor = (poll.process, before + len(poll.said))
 
+        # A step means that the job is still starting.
         if poll.step is not None:
             if poll.failure is not None:
                 self.failed = True

@@ -95,6 +95,8 @@ class ActorCoordination:
         if suspect is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
 
+        # The heartbeat has already used _REPORT_S of this timeout. Kill only the process that was suspected, because
+        # another client may have had it restarted meanwhile.
         longest_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())
         try:
             call_actor("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)

@@ -74,12 +74,14 @@ _NOTIFY_S = 1.0
 # How often to refresh the shards' table statistics and the replicas' addresses.
 _POLL_S = 1.0
 _AGAIN_S = 2.0
+# How long to wait for Ray to list this actor as alive.
 _LISTED_S = 60.0
 _LISTED_POLL_S = 0.02
 # How long workers and replicas get to exit gracefully, including requests in flight.
 _END_S = 20.0
 # A thread that waits for the GIL wakes up this often, and a large job has a hundred such threads.
 _SWITCH_INTERVAL_S = 0.01
+# The limit on the messages that are kept for monitoring commands.
 _MOST_SAID = 10_000
 
 
@@ -128,6 +130,7 @@ class CoordinatorActor:
         )
 
         self._running: RunningJob | None = None
+        # The current startup step for display, or None once the job has started.
         self._step: str | None = "starting"
         self._failure: Exception | None = None
         self._finish_lock = threading.Lock()
@@ -242,6 +245,7 @@ class CoordinatorActor:
         if self._running is None and self._failure is not None:
             self._is_handed_over = True
             return {}
+        # The caller does not poll this run, so it has no name as a follower.
         result = self._finish("", digest=False, hands_over=True)
         reported = {"examples": result.progress.examples, "unsaved": result.unsaved}
         return reported if result.is_handed_over else None

@@ -49,6 +49,7 @@ def kill_job_actors(
             )
         pause.wait(_POLL_S)
 
+    # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
     last = max((replica.number for replica in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
     groups = [name for name in job_groups(job) if name not in needed]
@@ -59,6 +60,7 @@ def kill_job_actors(
 
 def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
+    # Run 0 has replaced no earlier run, so it has no older replicas.
     old = []
     if run:
         old = [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]

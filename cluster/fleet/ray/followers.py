@@ -18,6 +18,8 @@ class FollowerRegistry:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._changed = threading.Condition()
+        # The time of each command's last poll, until it acknowledges the end, and the commands that were sent the
+        # end.
         self._seen_s: dict[str, float] = {}
         self._reported: set[str] = set()
 

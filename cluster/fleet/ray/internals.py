@@ -1,6 +1,8 @@
 """Wrappers for all private Ray APIs that Trilith uses.
 
 If a Ray release lacks one of these APIs, the job continues without it and logs one warning, unless a function says otherwise.
+
+The argument `without` describes the consequence of a missing API, for that warning.
 """
 
 from __future__ import annotations

@@ -45,6 +45,7 @@ class FoundReplica:
     @property
     def may_be_serving(self) -> bool:
         """Whether this replica may be serving requests."""
+        # Assume that a silent replica serves, unless its release is too old to report its state.
         if self.state is None:
             return hasattr(self.handle, "standing")
         return bool(self.state["is_answering"])
@@ -105,6 +106,7 @@ class ReplicaTakeover:
 
     def start(self, job: CoordinatorContext) -> None:
         """Start a background task that stops the old replicas once all new replicas are serving."""
+        # Run 0 has replaced no earlier run.
         if self._run:
             threading.Thread(
                 target=self._take_over, args=(job,), name="take-over", daemon=True
@@ -152,6 +154,7 @@ class ReplicaTakeover:
             for number in sorted(missing - reported):
                 status = statuses.get(number)
                 fault = None if status is None else status.last_error
+                # A replica that is ready but still missing has its weights and no address, so it does not listen.
                 is_failing = status is not None and status.ready and bool(fault)
                 if is_failing or self._clock.monotonic_s() >= late_s:
                     reported.add(number)

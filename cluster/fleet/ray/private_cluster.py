@@ -142,6 +142,7 @@ def _start_ray() -> str:
 
         while ray.nodes()[0]["Alive"]:
             with suppress(OSError):  # the agent does not listen yet
+                # If Ray did not take the preset port, the agent's address is unknown and cannot be checked.
                 if is_preset():
                     socket.create_connection(agent_address).close()
                 return str(context.address_info["gcs_address"])

@@ -107,10 +107,12 @@ class RayFleet:
         self._scale_lock = threading.Lock()
 
         self._instances: list[tuple[ActorInstance, ...]] = []
+        # A shard's default memory limit, by the number of shards. All ActorPorts share this dict.
         self._rows_bytes: dict[int, int | None] = {}
         workers, replicas = load_process_counts() or (plan.workers, plan.replicas or 0)
         self._workers = self._new_workers(range(workers))
         self._replicas = self._new_replicas(range(replicas))
+        # A list with the events actor, or an empty list if the job has none.
         self._events = self._watched_events_actors()
 
     def start_events(self) -> None:
@@ -223,6 +225,8 @@ class RayFleet:
         plan = replace(self._plan, workers=workers, replicas=replicas)
         if self._factory.run and find_replicas(job, but_run=self._factory.run):
             raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
+        # `replicas` is also the first number to remove. It splits a group if it is not the first number of that
+        # group.
         splits_group = any(replicas in numbers[1:] for numbers in replica_groups(job).values())
         if replicas != self.replicas and (splits_group or plan.replicas_apart == "required"):
             raise SpecError(
@@ -251,6 +255,7 @@ class RayFleet:
             self._wait_until_ready(added, deadline_s, requested)
             yield commit
         finally:
+            # After commit(), these slices hold the surplus processes. Without it, they hold the added ones.
             self._watch.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
             self._remove_surplus_actors()
 
@@ -437,6 +442,7 @@ class RayFleet:
             (group, numbers.index(number)) for group, numbers in groups.items() if number in numbers
         )
         group, bundle = next(places, (replica_group_name(job, 0), number))
+        # A replacing run's replica starts in the bundle that the old replica still occupies, so it requests nothing.
         needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
         name = f"replica-{number}"
         actor = replica_name(job, number, run)
@@ -454,6 +460,7 @@ class RayFleet:
         bundle: int,
         actor: str | None = None,
     ) -> WatchedActor:
+        """Describe an actor to supervise. `make_spec(member)` returns its class and constructor arguments."""
         actor_name = actor or member_name(self._job, name)
         return WatchedActor(
             name,

@@ -75,6 +75,7 @@ class SharedPaths:
         if url in self._proven:
             return
 
+        # `faults` is empty if the path is shared, and None if that is unknown, so that the next call checks again.
         is_own_store = url == self.store
         if is_own_store and ray.get_runtime_context().get_node_id() in self.machines:
             faults: list[str] | None = []

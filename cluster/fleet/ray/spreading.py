@@ -125,6 +125,7 @@ class Spreader:
             )
 
         layout = plan_layout()
+        # Planning again is useful only if no layout has fit so far, or a machine has joined since the last one.
         may_improve = layout is None
 
         def reconsider_layout(missing: Sequence[PlacementRequest]) -> None:
@@ -145,6 +146,8 @@ class Spreader:
                 may_improve = False
                 raise _BetterLayoutError
 
+        # Each attempt reserves all groups, and then waits for more machines while copies share one. If a better
+        # layout appears during either wait, release the groups and make another attempt.
         while requests:
             try:
                 wanted = layout.rooms if layout else requests
@@ -181,6 +184,8 @@ class Spreader:
             for number, bundle in enumerate(request.bundles):
                 process = self._placed_process(request.name, number, "")
                 is_replica = process.role == "replica"
+                # Rank the machines that have capacity: fewest copies first, then fewest replicas if this is a
+                # replica, then most free capacity.
                 ranked = []
                 for node in allowed:
                     fitting = count_fitting_bundles(left[node], bundle)
@@ -198,6 +203,7 @@ class Spreader:
                 replicas[node] += is_replica
                 if request.apart == "required":
                     allowed.remove(node)
+            # A preferred machine gets all bundles of its group, so only a group of one process can have one.
             is_steered = request.processes == 1 and request.apart == "preferred"
             chosen.append(replace(request, preferred_node=node) if is_steered else request)
 
@@ -206,6 +212,7 @@ class Spreader:
         return Layout(count_colocated([*copies.elements()]), chosen)
 
     def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
+        """Identify the process of a group's bundle. `node` is empty if its machine is not chosen yet."""
         first = parse_group_first_replica(self._job, group)
         if first is not None:
             return Placed(node, "replica", str((first + bundle) % self._parts))

@@ -3,6 +3,16 @@
 Each actor has a pending stay() call, which fails as soon as its process dies. Ray restarts the process, and
 this module recreates actors that Ray has given up on. Each process is also pinged every second, and killed if
 it stops responding.
+
+A ping is a hello() call. The fields of a WatchedActor show its state:
+- Down: `stay_call` is None. The watcher gets or creates the actor once the monotonic clock reaches `due_s`.
+- Starting: Both calls are pending, and `process` is None. The start timeout applies.
+- Running but silent: As above, but Ray lists the actor as alive, so `begun_s` is set. The hang timeout applies.
+- Up: `process` is set. `hello_call` is the pending ping, or None between pings.
+- Killed as hung: Only `stay_call` is pending. Its failure leads back to the first state.
+
+`missed_s` is None while an actor is up or starts for the first time. `polled_s` is the time of the current round, on
+a stopwatch that excludes pauses of this process.
 """
 
 from __future__ import annotations
@@ -441,6 +451,7 @@ class ActorWatcher:
         member.due_s = self._clock.monotonic_s() + again_s
         with self._changed:
             fault = None if error is None else ray_error_reason(error)
+            # The actor is already known to be down for this reason.
             if member.process is None and fault == member.fault:
                 return
             has_gone = member.process is not None and not self._is_ending
@@ -453,6 +464,7 @@ class ActorWatcher:
             has_raised = isinstance(error, RayTaskError)
             why = f" ({fault})" if has_raised else ""
             self._notify(f"{member.name} has exited{why}; restarting it")
+            # Only Ray knows why a process died without raising an error. See _explain_exits().
             if member.where is not None and error is not None and not has_raised:
                 self._exited[member.where] = member, self._polled_s
 

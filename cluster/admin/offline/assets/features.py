@@ -55,6 +55,7 @@ def fids_of(name, example):
     feature = INPUTS["ids"][name]
     kind = feature["kind"]
     prefix = feature["slot"] << 48
+    # A cross has one ID for each combination of its members' IDs, which are hashed together from left to right.
     if kind == "cross":
         members = product(*(fids_of(member, example) for member in feature["of"]))
         return [
@@ -150,6 +151,7 @@ def numbers_of(example):
             elif feature["kind"] != "numeric":
                 inputs += _vector(feature, _value(feature, example))
             elif served is not None:
+                # A served number is given as the bits of its float32.
                 inputs.append(np.uint32(served).view(np.float32))
             elif _is_deleted_id(feature["column"], example):
                 has_default = feature.get("normalised") or feature["missing"] is not None
@@ -160,6 +162,7 @@ def numbers_of(example):
 
 
 def _is_deleted_id(column, example):
+    """Return whether a categorical feature reads a deleted ID from the column. XOR undoes the salt of fids_of()."""
     return bool(DELETED) and any(
         fids_of(name, example)[0] ^ STRANGER_SALT in DELETED
         for name, feature in INPUTS["ids"].items()
@@ -170,6 +173,7 @@ def _is_deleted_id(column, example):
 def _amount(feature, value):
     """Convert a value to a float, without the unit of the feature's number_format."""
     if feature.get("number_format") and isinstance(value, str):
+        # "#" stands for digits. The format has a prefix, then the thousands separator, and ends with a suffix.
         before, separator, *_, after = map(str.strip, feature["number_format"].split("#"))
         digits = value.strip().removeprefix(before).removesuffix(after).strip()
         english = digits.translate(str.maketrans(",.", ".,")) if separator == "." else digits
@@ -195,6 +199,7 @@ def row_of(table, fid):
     stream = _mix(_mix(INPUTS["seed"] + GOLDEN) ^ fid)
     for column in range(rules["leading_zeros"], len(row)):
         if rules["kind"] == "uniform":
+            # The top 24 bits choose the midpoint of one of 2**24 equal intervals between -1 and 1.
             row[column] = (2 * (_mix(stream + (column + 1) * GOLDEN) >> 40) + 1) / 2**24 - 1
         else:
             # The sum of twelve centered, uniform 16-bit numbers is close to normal.
@@ -206,6 +211,7 @@ def row_of(table, fid):
 
 @cache
 def _rows(table):
+    """Return a table's sorted feature IDs, and their weights [IDs, width] at the served precision."""
     rules = INPUTS["tables"][table]
     rows = pq.read_table(HERE / rules["file"], columns=["fid", "last_seen", "weights"]).sort_by(
         "fid"
@@ -229,6 +235,7 @@ def _pair_counts(example, numbers):
     # Row 0 counts all examples. After column 0, each label has a column of totals and one of positives.
     inputs = []
     for column in range(1, rows.shape[1], 2):
+        # Scale the label's counts so that their total over all examples equals that of column 0.
         scale = rows[0, 0] / rows[0, column] if rows[0, column] else 1
         (weight, hits), *keys = rows[:, column : column + 2] * scale
 
@@ -237,6 +244,7 @@ def _pair_counts(example, numbers):
             positives = max(positives, 0)
             negatives = max(total - positives, 0)
             prior = INPUTS["pairs"]["prior"]
+            # Both quotients are equal if the key has the overall rate, so their log ratio measures its deviation.
             above = positives / rate
             below = negatives / (1 - rate)
             inputs.append(math.log1p(above) - math.log1p(below))
@@ -252,10 +260,14 @@ def _pair_counts(example, numbers):
 
 def _code(member, example, numbers):
     """Return the integer that stands for one member of a counted key: an ID, or a number's bucket."""
+    # Only numeric members have a salt.
     if member["salt"] is None:
         return fids_of(member["name"], example)[0]
+    # Adding 0.0 turns -0.0 into 0.0, so that both have the same bits.
     x = np.float32(numbers[member["column"]] + 0.0)
     bits = member["ignored_bits"]
+    # The bucket is the float's leading bits or, if no bits are ignored, the number of edges up to x. NaN gets 2**32,
+    # which no other bucket reaches.
     bucket = int(x.view(np.uint32)) >> bits if bits else sum(float(x) >= e for e in member["edges"])
     return member["salt"] + (1 << 32 if np.isnan(x) else bucket)
 
@@ -327,6 +339,7 @@ def _not_filled_in(column):
 
 
 def _value(feature, example):
+    """Return a feature's raw value: a constant from inputs.json, else the served value, else the column's."""
     name = feature["name"]
     column = feature["column"]
     if name in INPUTS["held"]:
@@ -459,12 +472,14 @@ def _round(x):
 
 
 def _identity(text):
+    """Return a value's 48-bit identity. An integer that fits is its own identity, and other values are hashed."""
     if re.fullmatch(r"-?(0|[1-9][0-9]{0,19})", text) and -(1 << 63) <= int(text) <= WORD:
         return int(text) if 0 <= int(text) <= IDENTITY else _hash(int(text)) & IDENTITY
     return xxh3_64_intdigest(text.encode()) & IDENTITY
 
 
 def _bucket(feature, x):
+    """Return the bucket of a number as a string, which is empty for a missing number."""
     x = _round(x)
     if math.isnan(x):
         return ""
@@ -488,6 +503,7 @@ def _scaled(feature, x):
     if is_learned and abs(x) > LARGEST_NUMBER:
         x = math.copysign(LARGEST_NUMBER, x)
 
+    # With learned normalization, log1p and sqrt are extended below their domains, and keep increasing.
     if transform == "signed_log1p":
         x = math.copysign(math.log1p(abs(x)), x)
     elif transform == "log1p":
@@ -510,6 +526,7 @@ def _hash(word):
 
 
 def _mix(word):
+    """Scramble a 64-bit word with the finalizer of MurmurHash3."""
     word &= WORD
     for factor in (0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53):
         word = (word ^ word >> 33) * factor & WORD
