@@ -1,6 +1,9 @@
 """Derive a build's version from its commit, so that later builds sort higher even without tags (docs/design/library.md#builds).
 
 The build loads this file before anything is installed, so it imports only the standard library.
+
+A clean commit with the release's tag gets the version RELEASE. Any other gets RELEASE.devTIME+gCOMMIT before that tag,
+and RELEASE.postTIME+gCOMMIT after it. Uncommitted changes add the suffix .changed.TIME.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ every shard applies every record exactly once:
 4. Push in order. A shard ignores the offset ranges that it has already applied.
 
 After any failure, the worker restarts at step 1. worker.batch_loop performs steps 3 and 4.
+
+A push is *uncertain* if its learner closed before all shards acknowledged it. Its predictions are kept, and enter the
+metrics once: either when step 2 shows that all shards applied it, or when the same spans are pushed again.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ class AssignedStream:
         self._frozen = frozen
         # Whether the current pass is a second or later one that runs without held-out records to detect overfitting.
         self.is_unchecked = False
+        # A partition has separate offsets in each pass. Delayed labels reread it, in the extra pass LABELS.
         self._passes = [*range(settings.passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since claim_partitions().
         self._is_settled = False
@@ -112,6 +116,7 @@ class AssignedStream:
         self.uneven: dict[str, int] = {}
         # Pushes with an unknown outcome, and the predictions made for them.
         self._uncertain_pushes: dict[Spans, BatchOutcome] = {}
+        # A closed learner whose pushes may still be running. claim_partitions() waits for it before reading offsets.
         self._abandoned_learner: Learner | None = None
         if before is not None:
             self._inherit_uncertain_pushes(before)

@@ -177,6 +177,7 @@ class BatchLoop:
         backlog = self._stages.backlog
 
         def is_over() -> bool:
+            # The reader and the pacing poll this while they wait, so each call also shows that the worker is idle.
             self._last_idle_s = self._stages.clock.monotonic_s()
             return stop_reading.is_set()
 
@@ -211,6 +212,7 @@ class BatchLoop:
         for number, batches in self._open_stream(request):
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
+            # Early stopping sets `until` if it has held out records with which to check the extra passes.
             stream.is_unchecked = number > 0 and not until
             with self._open_pass(stream, client, request, batches, stop_reading) as (learner, read):
                 reason = interruption()
@@ -224,7 +226,8 @@ class BatchLoop:
             stop_reading.clear()
 
         if request.only_uneven:
-            return False
+            return False  # the shards have caught up, but the stream has not ended
+        # Only the first pass uses a partition's plain name, so this tests whether `until` limits that pass.
         if until and stream.assignment.partitions[0] in until:
             return True  # the stream has not ended, because the held-out records remain
         request.pacing.report_finished()

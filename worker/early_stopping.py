@@ -1,4 +1,15 @@
-"""Early stopping, which ends the extra passes when the loss on the stream's last records rises (docs/design/sources.md#passes)."""
+"""Early stopping, which ends the extra passes when the loss on the stream's last records rises (docs/design/sources.md#passes).
+
+The shards keep a separate offset for each pass over a partition, under partition_name_in_pass(). Pass 0 is the first,
+and the others are the *extra passes*. *New records* are those that the last pass has not reached. A run has four steps:
+
+1. Scan the rest of the first pass without training, to find the stream's end and hold out its last records.
+2. Train each pass up to the held-out records. After the first pass, check their loss regularly, and stop if it rises.
+3. Move the offsets of all extra passes to the stream's end, so that a restart does not resume them.
+4. Train on the held-out records once, as the end of the first pass.
+
+The progress (PassProgress) is kept in the ledger, and so is saved with checkpoints.
+"""
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
@@ -59,6 +70,7 @@ class EarlyStopping:
         train: Trains until its first argument interrupts it, or up to the offsets in its optional second one.
         scan: The first pass's remaining batches, or None if the worker only catches up lagging shards.
         """
+        # The live stream that follows a backfill has only one pass.
         stages = map(parse_stage_partition, self._own_partitions)
         if all(stage and stage[0] == "live" for stage in stages):
             return train(interruption)
@@ -83,6 +95,7 @@ class EarlyStopping:
         def interruption_or_early_stop() -> object:
             if reason := interruption():
                 return reason
+            # "land" interrupts the batch loop once its pushes in flight are applied.
             return "land" if self._should_stop(loss_of) else None
 
         has_ended = train(interruption_or_early_stop, until)
@@ -111,11 +124,13 @@ class EarlyStopping:
         held_out = self._trim_held_out(_HELD_SHARE * progress.records)
 
         assignment = self._stream.assignment
+        # Estimate the job's size from this worker's share of the partitions.
         workers = max(1, assignment.partitions_in_job / len(self._own_partitions))
         is_job_small = progress.records * workers < FEWEST_RECORDS
         if is_job_small or held_out >= progress.records / 2 or not self._examples:
             held_out = 0
         else:
+            # Going backwards leaves each partition's earliest held-out offset, or its end if nothing is held out.
             begins = dict(self._ends)
             for batch in reversed(self._held_out_batches):
                 begins.update((span.partition, span.begin) for span in batch.records.spans)
@@ -192,6 +207,7 @@ class EarlyStopping:
                 if last_pass_offset >= offsets.get(name, 0):
                     finished[name] = last_pass_offset
 
+            # The sum covers all passes. A job with fewer than FEWEST_RECORDS records never skips any of them.
             may_have_stopped_early = sum(offsets.values()) >= FEWEST_RECORDS * (self._passes - 1)
             if may_have_stopped_early:
                 self._skip_to(_offsets_for_passes(finished, range(1, self._passes)))
@@ -204,6 +220,7 @@ class EarlyStopping:
             spans = [Span(name, offsets.get(name, 0), end) for name, end in ends.items()]
             if ahead := tuple(span for span in spans if span.begin < span.end):
                 shard.push(Push(ahead, 0, generation=stream.assignment.generation))
+        # Claiming the partitions again reads the shards' new offsets.
         stream.claim_partitions(self._client.shards, [])
 
     def _passes_so_far(self, progress: PassProgress) -> float:

@@ -202,6 +202,7 @@ class LearnerFactory:
         Enrichment(self._parts.enrichers).run(examples, client.pull)
         sample = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
 
+        # `rows` index the records that read state (`seen`). `trained` maps each training example to such a record.
         by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
         trained = seen.training_rows.tolist()
@@ -261,6 +262,7 @@ class LearnerFactory:
 
         own_loss = Pipeline.from_model(self._model).own_loss
         if own_loss and "items" in own_loss.loss_arguments:
+            # A retrieval loss has ItemSamplingStep as its last step, which _compute_own_loss() must run too.
             self._item_sampling = steps[-1]
         return StepRunner(steps, learner, in_flight, pacing)
 
@@ -274,6 +276,7 @@ class LearnerFactory:
             return RecommenderLearner(client, generation, stages)
 
         compensation = None
+        # `share` is this worker's fraction of the job's stream.
         is_alone = pacing.share == 1
         self._dense = "views" if is_alone else True
         if settings.compensates and (settings.staleness or not is_alone):

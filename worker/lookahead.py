@@ -1,4 +1,10 @@
-"""Predict a sample of the upcoming batches, as a frozen copy would serve them (docs/design/models.md#frozen-check)."""
+"""Predict a sample of the upcoming batches, as a frozen copy would serve them (docs/design/models.md#frozen-check).
+
+A *check* predicts examples early, with the current weights and state. The ledger later compares these *frozen*
+predictions with the live ones. The model's *age* is the number of examples that it has trained on. A check is due
+whenever the age passes a power of 1 + _AHEAD_SHARE or a multiple of _MOST_APART. It is *early* if the age is at most
+_MOST_AHEAD.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -109,6 +115,7 @@ class Lookahead:
         self._age = age + prepared.batch.size
 
         # An early check is skipped if the stream is three times as long, because later checks would outweigh it.
+        # The stream is that long if it had all the batches that _batches_needed() asked for.
         is_outweighed = age <= _MOST_AHEAD and len(upcoming) == needed
         if needed is None or is_outweighed:
             return ready

@@ -1,4 +1,10 @@
-"""The worker's main loop, which trains, pauses or stops as the coordinator instructs."""
+"""The worker's main loop, which trains, pauses or stops as the coordinator instructs.
+
+A heartbeat thread reports the worker's phase, and receives the instructions as an immutable DesiredWorkerState. A
+barrier in them asks the worker to bring all shards to the same offsets, and then to report the phase "held". Training
+is interrupted in one of two ways: "land" waits for the pushes in flight, and "drop" abandons them, because a replaced
+leader may never respond.
+"""
 
 from __future__ import annotations
 

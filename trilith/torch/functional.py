@@ -75,4 +75,5 @@ def sampled_softmax(
     # A score this low has no gradient, so the backward pass need not repeat the masking.
     scores.detach().masked_fill_(ids[:, None] == negative_ids, -1e9)
     positives = (queries * vectors).sum(1) - items.log_q[ids]
+    # The loss -log(e^p / (e^p + sum(e^s))) equals softplus(logsumexp(s) - p).
     return functional.softplus(scores.logsumexp(1) - positives)

@@ -1,4 +1,12 @@
-"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (docs/design/library.md#embeddings)."""
+"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (docs/design/library.md#embeddings).
+
+Autograd sees a table as one scalar parameter, its *handle* (trilith.torch.handle). The real gradient bypasses autograd:
+
+- Lookup.backward() passes each lookup's gradient to Accumulator.add(), and passes zero to the handle.
+- The handle's tensor hook, finish_backward_pass(), runs after all lookups of the pass.
+- Its post-accumulation hook, accumulate_gradient(), sums them by key and exposes the sum as `handle.grad`.
+- A hook before every optimizer's step calls prepare_step() and step() for the handles in that optimizer.
+"""
 
 from __future__ import annotations
 
@@ -274,6 +282,7 @@ class Lookup(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, handle: torch.Tensor, lookup: tuple[Any, ...]) -> torch.Tensor:
+        # `kept` masks the IDs that are not padding. It is None if there is no padding.
         ctx.accumulator, ctx.ids, ctx.hints, ctx.kept, rows = lookup
         ctx.zero = torch.zeros_like(handle)
         return rows  # type: ignore[no-any-return]

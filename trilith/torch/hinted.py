@@ -103,6 +103,7 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
     )
     weights = pull_with_hints(table, dense.keys)[0]
 
+    # A row takes `stride` words. These are the positions of the last-seen times of the rows without a gradient.
     idle = dense.hints[total.keys.size :] * layout.stride + layout.last_seen_at
     last_seen = arrays.meta[idle]
     created = push_with_hints(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
@@ -120,6 +121,7 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
     rows = table.rows
     now_s = table.clock_s
 
+    # The kernel updates rows through their hints, and lists the keys that it skips. Those take the ordinary path.
     if rows.policies.optimizer_kind == SGD:
         skipped = np.empty(keys.size, np.int64)
         parts = rows.reading, rows.layout, rows.policies

@@ -334,6 +334,7 @@ class EmbeddingBag(_TableModule):
         kept = self._non_padding_mask(ids)
         rows = self._look_up(ids, kept, ids.keys.shape)
 
+        # `rows` has one embedding per input ID. Pool those that are not padding, and count the bags' bounds among them.
         positions = np.arange(ids.keys.size) if kept is None else np.flatnonzero(kept)
         if kept is not None:
             bounds = np.searchsorted(positions, bounds)

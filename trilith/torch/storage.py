@@ -1,4 +1,8 @@
-"""The table behind an embedding module, with its clock, string IDs and saved state."""
+"""The table behind an embedding module, with its clock, string IDs and saved state.
+
+The table's admission *filter* counts the IDs that have not reached `min_count` yet. It is saved as a byte array with
+one row per line of the filter: the line's number, followed by its counters.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +97,7 @@ class Storage:
         self._strings: dict[int, str] = {}
 
     def __len__(self) -> int:
+        # The table's clock never moves backward, so the time 0 stands for its current time.
         return len(self.table) - self.table.count_expired(now_s=0)
 
     def set_time(self, now_s: float) -> None:
@@ -289,6 +294,8 @@ class Storage:
         lr = metadata["lr"]
         first_lr = metadata.get("first_lr")
         # Only the progress of a schedule is restored. Old checkpoints do not show whether there was one.
+        # A saved rate that differs from the saved first rate shows a schedule. Resume it if both began at the same
+        # rate.
         if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):
             if first_lr is None:
                 warnings.warn(f"the checkpoint sets the embedding's lr to {lr}", stacklevel=2)

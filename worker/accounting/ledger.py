@@ -1,4 +1,13 @@
-"""A worker's bookkeeping, which counts each record exactly once as trained on, rejected or skipped."""
+"""A worker's bookkeeping, which counts each record exactly once as trained on, rejected or skipped.
+
+Records are read again after a failure, so the ledger keeps the offsets that it has counted and ignores a batch that
+ends at or before them. Each batch arrives with a BatchResult (`learned`), whose optional fields select the case:
+
+- `dropped` is the reason why the whole batch was not trained on.
+- `spoilers` identifies single examples that were excluded from the gradient. They are quarantined.
+- `probabilities` is None if nothing was predicted.
+- `labels` is set only by a feed. It holds the impressions' clicks, and NaN for all other records.
+"""
 
 from __future__ import annotations
 
@@ -132,6 +141,7 @@ class Ledger:
         self._unscored: list[_Unscored] = []
         self._unscored_served: list[_UnscoredServed] = []
         self._hashes: list[tuple[U64, F32]] = []  # the hashes of the rows, and their labels
+        # A closed loop's records that the earnings metrics have not seen yet.
         self._uncounted: list[pa.RecordBatch] = []
         self._uncounted_rows = 0
 
@@ -516,6 +526,7 @@ class Ledger:
             if metrics.spec.is_ranked:
                 score = partial(score, slates=prepared.records.slate_starts)
 
+            # Score the previous check's predictions for this batch first, and then those of a check that starts here.
             score()
             if prepared.frozen:  # a new check discards the previous check's unscored predictions
                 self._flush_predictions()
@@ -524,6 +535,7 @@ class Ledger:
                 score()
 
     def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
+        """Pass a batch's counts to the usability check. Skipped and lost records are neither usable nor unusable."""
         records = prepared.records
         rejected = [record for record in records.rejected if record.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)

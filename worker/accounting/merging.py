@@ -34,7 +34,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         event_ts_us=max(state.event_ts_us for state in states),
         examples=sum(state.examples for state in states),
         counters=sum_records(TrainingCounters, (state.counters for state in states)),
-        # An assignment that has ended keeps its progress, however many records it covered.
+        # The state of an assignment that has ended still holds its progress, so prefer the newest generation.
         passes=max(passes, key=lambda entry: (entry.generation, entry), default=None),
     )
 

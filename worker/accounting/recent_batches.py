@@ -53,6 +53,7 @@ class RecentBatches:
         self._spec = spec
         self._is_recommender = is_recommender
 
+        # An ID takes 8 bytes, and a number takes 4.
         example_bytes = 8 * layout.ids_per_example + 4 * layout.dense_width
         affordable = _SIZE_MARGIN * MOST_BYTES / max(1, example_bytes)
         self.capacity = math.ceil(share * min(MOST_EXAMPLES, affordable))

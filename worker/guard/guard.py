@@ -1,4 +1,13 @@
-"""The anomaly detector that compares each window of a stream with a learned baseline."""
+"""The anomaly detector that compares each window of a stream with a learned baseline.
+
+Window n covers the event times from n to n + 1 times the window length. Two tests can raise an alarm: RateGuard tests
+the window's number of examples, and _evaluate_window() tests its metrics, such as each column's missing-value rate.
+Each metric has four usual values: its recent median (row 0), and its medians in the three nearest hours of the day.
+
+A *visitor* is an independent source of examples. Visitors are not identified: the number of examples per visitor is
+estimated from the variance of the windows' counts. After a backfill, the baseline *settles* during the first live
+windows. _settled_windows() is 0 until it has learned one, and has its maximum during a backfill and without one.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +59,7 @@ _AFTER_BACKFILL = 3.0
 _SETTLING_WINDOWS = 24
 # A share of one half, on the arcsine scale of the metrics.
 _HALF = np.pi / 2
+# The name of the alarm about the number of examples.
 RATE = "examples"
 # The saved baseline is zlib-compressed msgpack. A thousand columns take half of the size limit.
 _VERSION = 2
@@ -102,7 +112,8 @@ class Guard:
 
         # Small windows accumulate here until they can be evaluated together.
         self._waiting = self._empty_observation
-        self._windows = 0
+        self._windows = 0  # the number of normal windows so far
+        # These window numbers are -1 until there is such a window.
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
         # The first window after the backfill, and how many windows the baseline has learned since.
         self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
@@ -166,6 +177,7 @@ class Guard:
             self._waiting = self._empty_observation
             self._raise_alarms(number, alarms)
             return self.alarms
+        # Only an evaluated window that began after the last alarm can clear it.
         if self.alarms and (evaluation is None or number <= self._last_alarm_window):
             return self.alarms
 
@@ -218,6 +230,7 @@ class Guard:
         return float(_AFTER_BACKFILL ** (1 - self._settled_windows(number) / _SETTLING_WINDOWS))
 
     def _examples_per_visitor(self, number: int) -> float:
+        # This number multiplies a count's variance, and the leeway applies to its standard deviation.
         return max(self._baseline.examples_per_visitor, self._leeway(number) ** 2)
 
     def _usual_rate(self, number: int) -> UsualRate:
@@ -250,6 +263,7 @@ class Guard:
 
     def _effective_sample_size(self, seen: Observation) -> float:
         """Return the effective sample size, given that one visitor's examples are correlated."""
+        # Divide by the cluster size: a sampled example, plus the sampled share of its visitor's other examples.
         share = seen.sampled_count / max(seen.example_count, 1.0)
         return seen.sampled_count / (1 + (self._baseline.examples_per_visitor - 1) * share)
 

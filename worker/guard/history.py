@@ -39,6 +39,7 @@ _STD_PER_MAD = 1.4826
 # The smallest unit for changes of a numeric column's mean.
 _LEAST_UNIT = 1e-3
 _LEAST_NOISE = 1e-12
+# The saved arrays of GuardBaseline: those with one value per metric, and all of them.
 _OF_METRICS = ("units", "ages_s", "scatter", "noise")
 _ARRAYS = ("shares", "seen", *_OF_METRICS)
 
@@ -70,6 +71,7 @@ class GuardBaseline:
         self.noise: F64 = np.full(len(metrics.names), np.nan)
 
         # The long-term, recent and 24 hourly distributions, and the window count of each.
+        # `shares` is [distribution, column, value bucket, label], and sums to 1 over the last two axes.
         self.shares: F64 = np.zeros((_FIRST_HOUR + HOURS, columns, BUCKETS, 2))
         self.seen: F64 = np.zeros(_FIRST_HOUR + HOURS)
 
@@ -108,6 +110,7 @@ class GuardBaseline:
 
         `now` holds the window's metrics. `away` holds their distances from the baseline, less sampling noise.
         """
+        # The difference from the previous window has the sum of both windows' sampling variances.
         sampling_variance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
         squares = (now.values - self.metrics.recent[0]) ** 2 / sampling_variance
         self.scatter = update_running_median(self.scatter, squares, self.seen[_LONG] + 1)

@@ -1,4 +1,9 @@
-"""Summarize a worker's training data per event-time window, for anomaly detection."""
+"""Summarize a worker's training data per event-time window, for anomaly detection.
+
+A window's number is its event time divided by the window length. All examples are counted, but the other statistics
+come from a sample. Two token buckets limit the cost: one for sampled examples, and one for new windows. If windows
+open too fast, the observer discards all of them and starts again with the next one.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +100,9 @@ class StreamObserver:
         self._now_s = now_s
 
         self._windows: dict[int, Observation] = {}
+        # The windows that no snapshot shares, which may therefore be modified in place.
         self._changed: set[int] = set()
+        # The latest event time, the time since which IDs are tracked, and the first known window. 0 means none yet.
         self._clock_us = self._since_us = self._first_window = 0
         self._waiting: list[_Sample] = []
         self._n_waiting = 0
@@ -309,6 +316,7 @@ class StreamObserver:
             seen.moments[:, 1] += scaled.sum(axis=1)
             seen.moments[:, 2] += np.einsum("ij,ij->i", scaled, scaled)
 
+        # `buckets` is [column, example]. A cell is the flat index of seen.values[column, bucket, label].
         cells = (np.arange(len(buckets))[:, None] * BUCKETS + buckets) * 2 + positive
         seen.values.reshape(-1)[:] += np.bincount(cells.reshape(-1), minlength=seen.values.size)
 
@@ -328,7 +336,7 @@ class _KnownIds:
         is_marked = self._new[entries]
         places = np.arange(entries.size, dtype=np.int32).reshape(entries.shape)
         self._places[entries] = places
-        # An ID that occurs several times is new only once.
+        # An ID that occurs several times is new only once: at the occurrence whose place the assignment kept.
         is_new: Bool = ~(is_marked | self._old[entries]) & (self._places[entries] == places)
 
         self._new[entries] = True
@@ -351,7 +359,8 @@ def _sample_batch(
 ) -> _Sample:
     """Return an evenly spread sample of a batch. `window` applies to all examples if `windows` is None."""
     stride = -(-batch.size // most)
-    # A fixed stride would sample the same few positions of every slate.
+    # A fixed stride would sample the same few positions of every slate. Each row is therefore shifted within
+    # its stride by the fractional part of a multiple of the golden ratio. Those parts spread evenly over [0, 1).
     starts = np.arange(0, batch.size, stride)
     jitter = np.arange(len(starts)) * _GOLDEN_RATIO % 1.0 * np.minimum(stride, batch.size - starts)
     rows = starts + jitter.astype(np.int64)

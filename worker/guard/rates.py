@@ -56,6 +56,7 @@ def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
     usual = examples.expected_at(at_us)[:, 0]
     if np.isnan(usual).all():
         return UsualRate(0.0, np.nan, np.inf)
+    # usual[0] is the recent median, and usual[1:] are the medians of the nearest hours of the day.
     most = [usual[0], *(_OTHER_DAYS * usual[1:]), examples.recent[_BEFORE, 0]]
     return UsualRate(float(np.nanmin(usual)), float(np.nanmedian(usual)), float(np.nanmax(most)))
 
@@ -74,7 +75,7 @@ class RateGuard:
         # When an example last arrived, in windows, and that window's count at the time.
         self._last_arrival = 0.0
         self._last_arrival_count = 0.0
-        self._closed_windows = 0
+        self._closed_windows = 0  # also the number of the window that should be open
         self._was_abnormal = False
 
     def check_window(self, at: float, examples: float, usual: UsualRate) -> bool:
@@ -126,6 +127,7 @@ class RateGuard:
 
     def _high_rate_score(self, window: _WindowCount) -> float:
         """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""
+        # Add earlier windows, newest first, until the excess either vanishes or is large enough to judge.
         examples = most = 0.0
         for recent in (window, *reversed(self._windows)):
             examples = examples + recent.examples
@@ -138,6 +140,7 @@ class RateGuard:
 
     def _low_rate_score(self, window: _WindowCount) -> float:
         """Return log(usual minimum / example rate), or 0 if the rate is not significantly too low."""
+        # Add earlier windows, newest first, until enough visitors were expected to judge.
         examples = fewest = 0.0
         for recent in (window, *reversed(self._windows)):
             examples = examples + recent.examples

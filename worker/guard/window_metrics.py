@@ -1,4 +1,9 @@
-"""The data and model quality metrics that anomaly detection monitors, with their standard errors."""
+"""The data and model quality metrics that anomaly detection monitors, with their standard errors.
+
+All metrics of a window form one vector, in the order of MetricSet.names. _REPORTED says what each kind measures. Value
+counts (Observation.values) are [column, value bucket, label], with the ID columns first. The last bucket counts missing
+values, and label 1 is positive. `references` stacks usual distributions of that shape, the long-term one first.
+"""
 
 from __future__ import annotations
 
@@ -169,6 +174,7 @@ class MetricSet:
 
         if not self.columns.of_numbers:
             values[LABEL] = arcsine_transform(np.array(sums.labels), np.array(n))
+            # Only a negative correlation is anomalous, so all positive ones count as 0. The same holds for the ranking.
             values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
 
         of_predictions = slice(ENTROPY, RANKING + 1)
@@ -177,6 +183,7 @@ class MetricSet:
         if scored.sample >= min(sums.sample, _LEAST_SERVED):
             values[of_predictions], noise[of_predictions] = self._prediction_metrics(scored)
 
+        # `seen.served` lacks the first two fields, `examples` and `rejected`.
         served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
             values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)
@@ -273,6 +280,8 @@ def _js_divergence(shares: F64, references: F64) -> F64:
 def _divergence_bias(present: F64, totals: F64) -> F64:
     """Return the divergence that sampling alone causes, which grows with the number of filled buckets."""
     filled = (present > 0).sum(axis=1)
+    # For close distributions, the divergence in nats is about chi-squared / (8 n). Each bucket adds about 1 to
+    # chi-squared.
     bias: F64 = filled / (8 * np.log(2) * totals)
     return bias
 
@@ -294,6 +303,7 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
         effect = np.where(weight > 0, effect / weight, 0.0)
 
     counts = seen.values.sum(axis=2)
+    # This is Pearson's correlation over all (column, example) pairs, between the bucket's effect and the label.
     covariance = (effect * (seen.values[..., 1] - counts * rate)).sum()
     variance_product = (counts * effect**2).sum() * len(effect) * rate * (1 - rate)
     return float(covariance / np.sqrt(max(variance_product * seen.sampled_count, _TINY)))

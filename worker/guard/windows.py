@@ -23,7 +23,9 @@ _LONGEST_WAIT_S = 2.0
 class _WorkerObservations:
     """One worker's data statistics for its current partitions, and its idle time since the last record."""
 
+    # The latest event time that the worker trained on.
     clock_us: int = 0
+    # The first window that the worker still has. A later window that is not in `windows` had no examples.
     first: int = 0
     quiet_us: int = 0
     took_turns: bool = False

@@ -1,4 +1,10 @@
-"""Simulate delayed labels in a replay: predict each example when it is shown, and train when its label arrives."""
+"""Simulate delayed labels in a replay: predict each example when it is shown, and train when its label arrives.
+
+The stream delivers each record twice: in its own partition when it is shown, and in a *label partition* when its label
+arrives. That partition's name is the original one with a suffix that starts with "#". `Arrivals` describes each
+delivery of a batch: `places` has its position in the merged stream, and `offsets` has the record's offset in the
+source, which is the same both times and so addresses the saved values.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Deduplicate each training batch, fill in its stateful features, and attach its state updates (docs/design/state.md#merge-rules)."""
+"""Deduplicate each training batch, fill in its stateful features, and attach its state updates (docs/design/state.md#merge-rules).
+
+The enrichers run on `seen` (CountedExamples), a batch's records that read or update state. Their results are then
+copied to the training examples. `seen.learned[i]` is the row in `seen` of training example i, or -1 if it has none.
+`seen.learned` is None if both have the same rows. `arrivals` is set only in a replay with delayed labels, which needs
+the features of all records in `seen` (`needs_all`), because it predicts them when they are shown.
+
+Each state update is collected twice: in `updates` for the push, and in `pending` for later batches that read the same
+rows before the push is acknowledged.
+"""
 
 from __future__ import annotations
 

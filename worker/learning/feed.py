@@ -1,4 +1,11 @@
-"""Count a batch's views and clicks for the selection rules, and train a feed's click model (docs/design/retrieval.md#feed)."""
+"""Count a batch's views and clicks for the selection rules, and train a feed's click model (docs/design/retrieval.md#feed).
+
+`seen` (CountedExamples) holds a batch's records that read or update state, which may differ from its training examples.
+`seen.training_rows[i]` is the row in `seen` of training example i, or -1 if it has none.
+
+Impressions.inputs is [record, input of the click model], with NaN for values that were not logged. The inputs from
+retrieval come first, and the scorer's logits start at `clicks.scorer_inputs`.
+"""
 
 from __future__ import annotations
 
@@ -189,6 +196,7 @@ def _recompute_inputs(
     requests = retrieval.with_feed_inputs(requests, contexts, pull)
     retrieved = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
     inputs = retrieval.click_inputs(retrieved, retrieval.ranker.scores(dense[RANKER], retrieved.x))
+    # `matched` indexes the impressions whose items were retrieved, and `candidates` their rows in `inputs`.
     matched, candidates = retrieved.listed.find(request_of_row, wanted)
 
     # Skip an impression if the user's history has later events, because they may include its click.

@@ -1,4 +1,9 @@
-"""Train a feed's models of the labels that come after a click, such as a purchase (docs/design/retrieval.md#value)."""
+"""Train a feed's models of the labels that come after a click, such as a purchase (docs/design/retrieval.md#value).
+
+`seen` (CountedExamples) holds a batch's records that read or update state, which may differ from its training examples.
+`seen.training_rows[i]` is the row in `seen` of training example i, or -1 if it has none. `users` and `items` have one
+ID per row of `seen`. Impressions.labels is [record, label], with NaN for a label that the record does not deliver.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Train a feed's scorer on the impressions of a batch (docs/design/models.md#scorer)."""
+"""Train a feed's scorer on the impressions of a batch (docs/design/models.md#scorer).
+
+`seen` (CountedExamples) holds a batch's records that read or update state, which may differ from its training examples.
+`seen.training_rows[i]` is the row in `seen` of training example i, or -1 if it has none. The scorer's batch consists of
+the training batch's impressions (`rows`), followed by the late labels in `seen` (`late_rows`).
+"""
 
 from __future__ import annotations
 
@@ -82,6 +87,7 @@ class ScorerTraining:
             labels = np.column_stack([labels, shown.labels])
         slates = prepared.slates
         if slates is not None:  # add a one-item slate for each late label
+            # Negative numbers cannot collide with those of the real slates.
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         batch = replace(batch, labels=labels)
 

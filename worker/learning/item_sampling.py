@@ -1,4 +1,9 @@
-"""Prepare each batch for a retrieval loss (docs/design/retrieval.md#retrieval-losses)."""
+"""Prepare each batch for a retrieval loss (docs/design/retrieval.md#retrieval-losses).
+
+With a stride of N, about one example in N is trained on. A batch may have *drawn negatives*, which follow their
+positive example and differ from it in the item. They are not trained on as examples. Their items and those of the
+positives form the *sampled items*, against which the loss ranks each example's own item.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ class ItemSamplingStep:
             return ready
 
         is_positive = require_labels(whole).reshape(whole.size, -1)[:, 0] > 0
+        # `rows` and `trained` index `whole`. `sampled`, below, indexes `batch`, which consists of `rows`.
         rows, is_example = self._choose_rows(ready.prepared, is_positive)
         trained = rows[is_example[rows]]
         if len(trained) < whole.size:
@@ -91,6 +97,7 @@ def _select_examples(ready: Ready, rows: I64) -> Ready:
     # If the enrichment has stored names, they already include these.
     ready = ready.with_updates({**id_string_updates(prepared.batch), **ready.state.updates})
 
+    # The replayed examples come last, and select_examples() keeps them by itself.
     rows = rows[: len(rows) - prepared.replayed]
     counts = None if prepared.counts is None else prepared.counts[rows]
     prepared = replace(prepared, batch=replace(prepared.batch, names=None), counts=counts)

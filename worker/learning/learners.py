@@ -188,6 +188,8 @@ class SynchronousLearner:
         self._generation = generation
         self._stages = stages
         self._next_batch: Ready | None = None
+        # _train_batch() sets this just before it pushes. It stays set only if the push raises, and close() then reports
+        # the batch as unconfirmed.
         self._in_doubt: BatchOutcome | None = None
         self._settled: list[BatchOutcome] = []
 

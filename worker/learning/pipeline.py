@@ -74,6 +74,7 @@ class PipelinedLearner(CloseOnExit):
         self._stages = stages
 
         self._changed = threading.Condition()
+        # Batches are numbered from 0 and acknowledged in order, so batch n is acknowledged once the count exceeds n.
         self._offered = self._acknowledged = 0
 
         # A batch is in `_ahead` until it is computed, in `_unsent` until its push starts, in `_in_flight` until that
@@ -193,6 +194,7 @@ class PipelinedLearner(CloseOnExit):
         self._wait_for_acknowledgments(first + 1)
 
         # Record the push before the call, because even a failed call may have reached some shards.
+        # No lock is needed: the append is atomic, and _ack_loop() takes this entry only after it gets the call below.
         self._in_flight.append((flight, step))
         ready = flight.ready
         push = self._client.begin_push(step.to_push(self._generation, ready.prepared, ready.state))

@@ -1,4 +1,13 @@
-"""Train a recommender: update its state with every event, and train its ranker on a sample of them (docs/design/retrieval.md#recommender)."""
+"""Train a recommender: update its state with every event, and train its ranker on a sample of them (docs/design/retrieval.md#recommender).
+
+A *feed* is a recommender that also has a click model (`retrieval.clicks`), and perhaps a scorer. A plain recommender
+counts the events of the training batch. A feed trains its click model on that batch, but counts the events of `seen`,
+the records that read or update state. `seen.learned[i]` is the row in `seen` of training example i, or -1 if it has
+none. `seen.learned` is None if both have the same rows.
+
+Each sampled event (`changes.rows`) becomes a *request*, whose *wanted* item is the event's item. The candidates of all
+requests form one flat list, in which request i owns the range from `listed.offsets[i]` to `listed.offsets[i + 1]`.
+"""
 
 from __future__ import annotations
 
@@ -154,6 +163,7 @@ class PushPlanner:
             # Shards store a name only for an ID with an embedding. Events create embeddings only for users and items,
             # so create the embeddings of attribute values here.
             users, _, items = self._user_guest_item_ids(prepared.batch)
+            # The bits above an ID's identity are its feature's slot, so one user and one item give both slots.
             bits = np.uint64(IDENTITY_BITS)
             user_and_item_slots = np.append(users[:1], items[:1]) >> bits
             values = names.fids[~np.isin(names.fids >> bits, user_and_item_slots)]
@@ -308,6 +318,7 @@ class PushPlanner:
         )
         if seen is not None and seen.learned is not None:
             # The sample refers to rows of `seen`, but the metrics need rows of the training batch.
+            # subset() renumbers the sample's rows as indices into its ascending argument, and so into `rows`.
             rows = np.flatnonzero(seen.learned >= 0)
             rows = rows[np.argsort(seen.learned[rows])]
             sample = sample.subset(seen.learned[rows])
@@ -369,6 +380,7 @@ class PushPlanner:
         has_target = targets >= 0
         if has_target.any():
             # A target's rank is the number of its request's candidates that are at least as popular.
+            # The differences of a running count at the requests' offsets give these numbers, as [half-life, request].
             target_shares = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
             running_counts = np.cumsum(shares >= target_shares, axis=1, dtype=np.int32)
             ranks = np.diff(np.pad(running_counts, ((0, 0), (1, 0)))[:, offsets], axis=1)
@@ -413,6 +425,7 @@ class RecommenderLearner(SynchronousLearner):
             result = replace(result, labels=impressions.clicks)
 
         push = step.to_push(self._generation, ready.prepared, state)
+        # A listing only adds an item to the catalog, so it does not count as an example.
         push.examples -= int(ready.prepared.batch.is_kind(Kind.LISTING)[: push.examples].sum())
         # Even if the call fails, it may have reached some shards.
         self._in_doubt = BatchOutcome.from_result(ready.prepared, result)

@@ -3,6 +3,9 @@
 A segment's file is an array of 32-bit words. It begins with one word per record: 0 if the record was not
 shown, _DROPPED, or the position of its first row. A row has the record's number plus 1, the predictions, the numeric
 inputs, and the position and count of the IDs of each stateful feature. An ID takes two words. Rows are only appended.
+
+A segment covers SEGMENT_RECORDS consecutive offsets, and a record's number is its index within the segment. A record
+with several examples has consecutive rows. Positions count words from the start of the file.
 """
 
 from __future__ import annotations
@@ -171,5 +174,7 @@ class ServedValues:
 def _decode_ids(words: U32, starts: I64, counts: I64) -> FidColumn:
     """Return a column whose example i has the counts[i] IDs that begin at the word starts[i]."""
     ends = np.cumsum(counts)
+    # Example i's words begin at 2 * (ends[i] - counts[i]) in the result, so each is shifted by a constant. For example,
+    # the starts [10, 20] and the counts [1, 2] select the words 10, 11, 20, 21, 22 and 23.
     places = np.repeat(starts - 2 * (ends - counts), 2 * counts) + np.arange(2 * counts.sum())
     return FidColumn(words[places].view(np.uint64), np.append(0, ends))

@@ -136,6 +136,7 @@ class TrainingStep:
         examples = prepared.batch.size - prepared.replayed if self.dropped is None else 0
         if self.spoilers is not None:  # an excluded example's whole record is quarantined
             places = prepared.records.places
+            # Replayed examples come last and have no records, so the comparison leaves them out.
             spoiled_places = places[self.spoilers[self.spoilers < examples]]
             examples -= int(np.isin(places, spoiled_places).sum())
 
@@ -308,6 +309,8 @@ def _step_excluding_rows(
         errors[left_out] = 0.0
     gradients = model.backward(errors)
 
+    # Apply the corrections, and then the floor. If a call returns the very array that it was given, it changed nothing,
+    # and the predictions need not be computed again.
     corrected, updates = model.apply_stages(logits, inputs)
     final, floor_updates = model.apply_stages(corrected, inputs, floors=True)
     if scaler := model.spec.options.get(STEP_SCALES):

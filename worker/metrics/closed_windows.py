@@ -203,6 +203,7 @@ def _add_columns(left: Columns, right: Columns) -> Columns:
 
 def _mean_auc(left: Columns, right: Columns) -> F64:
     """Return each window's mean AUC, weighted by the positive-negative pairs of each side, or NaN without pairs."""
+    # Multiply as floats if that is exact, and otherwise as Python integers, which cannot overflow.
     is_exact = all(
         windows["weight"].max() < _EXACT_WEIGHT and not _is_weighted(windows)
         for windows in (left, right)

@@ -1,4 +1,9 @@
-"""Measure the clicks and value that a closed loop's served traffic earns, from the records that its joiner writes."""
+"""Measure the clicks and value that a closed loop's served traffic earns, from the records that its joiner writes.
+
+An *arm* says whether the model's policy or a random choice served a request. Requests are also hashed into GROUPS
+groups, from which margins of error are estimated. A *correction* is a record that reports a late action on an
+impression that was already written.
+"""
 
 from __future__ import annotations
 
@@ -123,6 +128,8 @@ class Earnings:
         depth = np.searchsorted(traffic.DEPTHS, position, side="right")
         is_without_slate = np.isnan(greedy) & (position >= 0)
 
+        # `sums` is [period, part, row, column]. The part is COUNTS or CLICKS. A row is an arm or EXPLORED, with a
+        # column per group, or else POSITIONS, with a column per range of positions (`depth`).
         sums = np.zeros((period.max() + 1, *SHAPE))
 
         def add(part: int, row: int | I64, column: I64, amounts: F64 | Bool) -> None:
@@ -171,6 +178,7 @@ class Earnings:
         is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
         rows = np.append(rows[:1], rows[1:][~is_lower])
 
+        # After the sort, a request's first occurrence, which np.unique finds, is its top impression.
         rows = rows[np.argsort(position[rows], kind="stable")]
         rows = np.sort(rows[np.unique(keys[rows], return_index=True)[1]])
         rows = rows[~np.isin(keys[rows], self._seen_keys, assume_unique=True)]

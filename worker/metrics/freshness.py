@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
+# The index of the only row in the sums of all examples.
 _FIRST = np.zeros(1, np.int64)
 # The sample is small, so finer bins would hold one example each.
 _TOTAL_BINS = 4_096

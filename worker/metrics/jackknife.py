@@ -28,6 +28,7 @@ def jackknife_margin(without_each: F64, *, level: float) -> float:
     `without_each` is the metric without each of n blocks, in stream order. n must be at least 8.
     """
     n = len(without_each)
+    # Half the sum of squared successive differences replaces the usual sum of squared deviations from the mean.
     variance = (n - 1) / n * float(np.square(np.diff(without_each)).sum()) / 2
     # Successive differences overlap, so they have about 2n/3 degrees of freedom.
     return student_t_quantile(level, 2 * n // 3) * math.sqrt(variance)

@@ -1,4 +1,8 @@
-"""Read the realized labels of a closed loop, and compare them between the models of an A/B test."""
+"""Read the realized labels of a closed loop, and compare them between the models of an A/B test.
+
+A request's *value* is a weighted sum of its labels. Some labels arrive late, so a request's sums stay *pending* until
+its due time, and only then enter the comparison. The due time 0 means that they count at once.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +61,12 @@ def realized_labels(
 
     realized = {}
     for label, numbers in zip(labels, columns, strict=True):
+        # A label arrives in the example itself, in a later correction, or in a record with its final value. A
+        # correction counts only if it adds to the earlier value instead of replacing it.
         is_counted = (
             is_example | (is_correction & label.adds_late) | final_label_mask(records, label.column)
         )
+        # Each condition is the index of another label that must be positive, such as the click before a purchase.
         for condition in label.conditions:
             is_counted &= columns[condition] == 1
         realized[label.name] = numbers * is_counted
@@ -67,10 +74,15 @@ def realized_labels(
 
 
 def label_due_times(spec: LoopSpec, shown_s: I64) -> dict[str, I64]:
-    """Return the second from which each record counts, by late label. A value's labels wait for each other."""
+    """Return the second from which each record counts, for each label that must wait.
+
+    Every label waits at least as long as the slowest label of the value, so that the value's labels cover the same
+    requests.
+    """
     due_s = {}
     for label in spec.summed_labels:
         if wait_s := int(np.ceil(max(label.pending_s, spec.value_pending_s))):
+            # Round up to the end of a step, so that the requests of one step share a pending entry.
             step_s = max(wait_s // _STEPS, 1)
             due_s[label.name] = (shown_s // step_s + 1) * step_s + wait_s
     return due_s
@@ -152,18 +164,21 @@ class ArmOutcomes:
                     pairs.append([model_sums, live_sums])
         if not pairs:
             return None
-        sums = np.transpose(pairs, (2, 0, 1, 3))  # [group, version, model, (requests, value)]
+        # `pairs` is [version, side, group, (requests, value)]. Side 0 is `model`, and side 1 is `live`.
+        sums = np.transpose(pairs, (2, 0, 1, 3))  # the jackknife needs the groups first
 
-        # These arrays are [sample, version, model]. Sample 0 has all groups, and each other sample omits one.
-        requests, values = np.moveaxis(leave_one_out_sums(sums), -1, 0)
-        # A version in which the models have m and n requests weighs m n / (m + n), which is 0 or at least 0.5.
-        version_weights = (requests.prod(axis=2) / np.maximum(requests.sum(axis=2), 1))[:, :, None]
-        weighted_rates = version_weights * values / np.maximum(requests, 1)
-        means = weighted_rates.sum(axis=1) / np.maximum(version_weights.sum(axis=1), 0.5)
+        # Sample 0 has all groups, and gives the estimate. Each other sample omits one group.
+        samples = leave_one_out_sums(sums)
+        requests = samples[..., 0]  # [sample, version, side]
+        means = _mean_over_versions(requests, values=samples[..., 1])  # [sample, side]
         differences = means[:, 0] - means[:, 1]
 
+        # Count, for each side, the groups that had requests and the groups that earned something.
+        by_group = sums.sum(axis=1)  # [group, side, (requests, value)]
+        served_groups = np.count_nonzero(by_group[..., 0], axis=0)
+        earning_groups = np.count_nonzero(by_group[..., 1], axis=0)
+
         margin = None
-        served_groups, earning_groups = np.count_nonzero(sums.sum(axis=1), axis=0).T
         if served_groups.min() >= _LEAST_GROUPS and earning_groups.min() >= _LEAST_EARNING_GROUPS:
             error = float(np.sqrt((GROUPS - 1) * differences[1:].var()))
             margin = student_t_quantile(0.95, GROUPS - 1) * error
@@ -205,6 +220,16 @@ class ArmOutcomes:
         if not weights.keys() <= labels.keys():
             return np.zeros((GROUPS, 2))
         return weighted_sums(labels, weights).T
+
+
+def _mean_over_versions(requests: F64, values: F64) -> F64:
+    """Return the weighted mean value per request as [sample, side], given sums as [sample, version, side]."""
+    # A version in which the sides have m and n requests weighs m n / (m + n), which is 0 or at least 0.5. The lower
+    # bounds of the divisors therefore only prevent divisions by zero.
+    version_weights = (requests.prod(axis=2) / np.maximum(requests.sum(axis=2), 1))[:, :, None]
+    weighted_rates = version_weights * values / np.maximum(requests, 1)
+    means: F64 = weighted_rates.sum(axis=1) / np.maximum(version_weights.sum(axis=1), 0.5)
+    return means
 
 
 def _is_arm_of(arm: str, model: str, versions: range) -> bool:

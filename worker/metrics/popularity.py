@@ -1,6 +1,10 @@
 """The popularity baseline that a ranking model has to beat, evaluated on the same examples.
 
 Items are scored by their clicks and by their CTR in the hour before the slate was shown.
+
+The counts are in a hash table: `_index` maps an item to its row in `_keys` and `_rows`. `_previous_rows` has the
+restored counts of the same rows, or is empty if there are none. Times are *ticks* of TICK_S seconds, counted from 1. A
+row's word LAST holds the tick of its latest event, or 0 if it has none. `groups` identifies each example's slate.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ class Popularity:
     """
 
     def __init__(self) -> None:
+        # The weight of the examples by [score, label, bin], from which the AUCs are computed.
         self._histogram: I64 = np.zeros((_SCORES, 2, BINS), np.int64)
         self._rebuild_table(np.array([_ALL]), np.zeros((1, _LAYOUT.width), np.uint32), None)
 

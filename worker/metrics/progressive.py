@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.retrieval import RetrievalMetrics
     from trilith.worker.metrics.summary import MetricSummary, RankingSummary, WindowSummary
 
+# The index of the only row in the sums of all examples.
 _FIRST = np.zeros(1, np.int64)
 _VERSION = 2
 # New examples measure the model after its extra passes. Each one makes up for this many unchecked examples.
@@ -67,6 +68,7 @@ class ProgressiveMetrics:
         self.repeats = DuplicateRowSketch()
         self.frozen_sums = FrozenSums()
 
+        # If the main metrics score served predictions, this and `_training_ranking` score those made at training time.
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
@@ -197,6 +199,8 @@ class ProgressiveMetrics:
             scores = probabilities[is_valid]
             clicked = targets
             if self.spec.of_numbers:
+                # The ranking metrics need non-negative scores and binary labels. A label above its slate's mean is a
+                # click.
                 scores = np.nan_to_num(slate_ranks(scores, slates))
                 clicked = is_relevant(targets, slates)
 

@@ -141,6 +141,7 @@ class RankingMetrics:
 
     def __init__(self, k: int, reach: int, windows: int, others: int = 0) -> None:
         self._others = others
+        # Baselines add one term for the number of compared examples, and one each for AUC × examples.
         self._width = _SUMS + (1 + others if others else 0)
         self._k = k
         self._reach = reach
@@ -152,6 +153,7 @@ class RankingMetrics:
             np.empty((0, self._width), np.int64), np.empty(0, np.int64)
         )
         self._all: _Sums | None = None  # the cached result of _current_sums()
+        # Entry c is the best possible discounted gain of an impression with c clicks, for c up to k.
         self._ideal_dcg = np.append(0.0, np.cumsum(1.0 / np.log2(np.arange(2, k + 2))))
 
     def update(
@@ -174,6 +176,7 @@ class RankingMetrics:
         # Move the impressions that can get no more examples from the buffer to the sums.
         if len(self._pending.keys) > 2 * self._reach:
             examples, numbers, begins = self._group_by_impression()
+            # Impression i has the examples from begins[i] to begins[i + 1], and the first of them is its oldest.
             has_ended = self._seen - examples.places[begins[:-1]] >= self._reach
             sums, latest = self._ranking_terms(examples, numbers, begins)
             ended = _Sums.from_impressions(sums[has_ended], latest[has_ended])
@@ -191,6 +194,7 @@ class RankingMetrics:
     def second_half_summary(self) -> RankingSummary | None:
         """Return the ranking metrics of about the latest half of the stream, or None if it is too short."""
         windows = self._current_sums().windows[::-1]
+        # Take the newest windows until they hold half of the examples behind GAUC.
         mixed = windows[:, _MIXED].cumsum()
         taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
         if taken >= len(windows):

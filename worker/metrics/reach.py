@@ -1,4 +1,8 @@
-"""Measure a feed's catalog coverage, the wait of its new items, and its clicks by candidate source."""
+"""Measure a feed's catalog coverage, the wait of its new items, and its clicks by candidate source.
+
+The server logs three columns with each impression: the catalog's size (CATALOG), the candidate source of the item
+(SOURCE), and for a new item the seconds since it was listed (WAIT).
+"""
 
 from __future__ import annotations
 
@@ -140,6 +144,7 @@ class Reach:
             return {}
 
         size = self._latest.size
+        # The hashes are uniform, so the sample holds the fraction `_limit` of all shown items.
         shown = len(self._shown) / self._limit
         listed_s = self._waits[:, _SHOWN_S] - self._waits[:, _WAIT_S]
         waits = self._waits[listed_s >= self.live_since_s, _WAIT_S]

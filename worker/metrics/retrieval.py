@@ -271,6 +271,7 @@ class RetrievalMetrics:
             spread = squares - 2 * mean * products + mean * mean * sums.batch_ee
             return _Z * math.sqrt(max(spread / sums.events**2, least / size))
 
+        # A request's difference is -1, 0 or 1, so its mean square is at least abs(difference). That gives the minimum.
         difference = hit_rate - popular
         return RetrievalSummary(
             k=self.k,

@@ -32,6 +32,7 @@ _CARRY_FROM = float(1 << 61)
 WEIGHT_ONE = 1 << 16
 # The integer widths of pack_counts(), in bytes.
 _SIZES = (1, 2, 4, 8)
+# The kernel takes this empty array in place of None.
 _NONE: I64 = np.empty(0, np.int64)
 
 
@@ -191,11 +192,12 @@ class ScoreSums:
             weights = examples * WEIGHT_ONE, positive * WEIGHT_ONE
             return SettledSums(examples, positive, losses, predictions, auc, error, *weights)
 
+        # The histogram holds weights here, so the number of positives is stored separately.
         weights = int(negatives.sum()) + positive, positive
-        whole_losses, whole_predictions, positive = self._weighted[:, row].tolist()
+        whole_losses, whole_predictions, positive_count = self._weighted[:, row].tolist()
         losses += whole_losses << _SUM_BITS
         predictions += whole_predictions << _SUM_BITS
-        return SettledSums(examples, positive, losses, predictions, auc, error, *weights)
+        return SettledSums(examples, positive_count, losses, predictions, auc, error, *weights)
 
     def add_rows(self, other: ScoreSums, rows: I64, into: I64) -> None:
         """Add the sums of the groups `rows` in `other` (which may be self) to this object's groups `into`."""

@@ -144,6 +144,7 @@ def weighted_sums(labels: Mapping[str, F64], weights: Mapping[str, float]) -> F6
     """Return requests and their value as float64[2, ...], given each label's requests and sums in that shape."""
     # A label that was added later has fewer requests than the others.
     requests, sums = np.stack([labels[name] for name in weights], axis=-1)
+    # The last axis is the label. Weight each label's own rate, and scale the result to the smallest request count.
     rates = sums / np.maximum(requests, 1) @ np.array([*weights.values()])
     return np.stack([requests.min(axis=-1), requests.min(axis=-1) * rates])
 

@@ -1,4 +1,13 @@
-"""Summarize in words whether a model beats the base-rate and popularity baselines."""
+"""Summarize in words whether a model beats the base-rate and popularity baselines.
+
+The model is compared with these references:
+
+- The *constant* always predicts the mean of all labels.
+- The *running base rate* predicts an average of earlier labels, so it profits from the order of the rows.
+- The *frozen model* predicts a sample of examples in advance, before the model trains on their neighbors.
+
+A *gain* is a reference's loss minus the model's, so a positive gain is good. A *margin* is its sampling error.
+"""
 
 from __future__ import annotations
 
@@ -202,6 +211,7 @@ def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
     if metrics.spec.of_numbers:
         return shift**2
     mean = total.click_rate or 0.0
+    # The log loss has the second derivative 1 / (mean * (1 - mean)) at its minimum.
     return shift**2 / (2 * mean * (1 - mean))
 
 
@@ -322,6 +332,7 @@ def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()
     if model.good is False and metrics.earnings.spec.pending_s:
         note = "The loss includes negatives that later clicks corrected, so it does not decide the rating."
         return Verdict(good, f"{text} Predictions: {model.text} {note}")
+    # Bad predictions make a good loop's result mixed, and any other loop's result bad.
     if model.good is False:
         good = None if good else False
     return Verdict(good, f"{text} Predictions: {model.text}")

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, Bool
 
+# The index of the only row in a window's ScoreSums.
 _FIRST = np.zeros(1, np.int64)
 
 
@@ -27,6 +28,7 @@ class _Window:
     def __init__(self, n_bins: int, exact_limit: int) -> None:
         self.sums = ScoreSums(1, n_bins)
         self._exact_limit = exact_limit
+        # None once the window has too many examples for an exact AUC.
         self._scores: list[F32] | None = []
         self._labels: list[Bool] = []
         self._weights: list[I64] = []  # empty, or one array per array of scores
@@ -257,6 +259,7 @@ class EventTimeWindows:
     def _drop_old_windows(self) -> None:
         excess = len(self._windows) + len(self._closed) - self._keep
         if excess > 0:
+            # Find the newest of the `excess` oldest windows, whether they are open or closed.
             last = sorted([*self._windows, *self._closed.numbers[:excess].tolist()])[excess - 1]
             self._windows = {n: window for n, window in self._windows.items() if n > last}
             self._closed = self._closed.newer_than(last)

@@ -1,4 +1,10 @@
-"""Take turns with other workers at the batches of one stream (docs/design/turns.md)."""
+"""Take turns with other workers at the batches of one stream (docs/design/turns.md).
+
+The workers first *meet* at shard 0. Each repeats its Arrival until meet() returns a Rotation, which happens once every
+worker has arrived or finished. The rotation is *over* if the workers have read different offsets, or if one of them has
+sent a newer arrival. run() then returns False, so the worker reads the offsets again and arrives with a higher attempt
+number. Rotation.counted holds the highest offsets that any worker's metrics cover.
+"""
 
 from __future__ import annotations
 

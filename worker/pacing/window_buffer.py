@@ -35,6 +35,7 @@ class WindowBuffer:
         self._ticks: I64 = np.empty(0, np.int64)
         # For each buffered record, the number of examples before it and the index of its slate's first record. Both
         # arrays have one more entry, for the end of the buffer.
+        # take() slices them without renumbering, so their values are relative to their first entries.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
         self._first_tick = self._latest_tick = rules.pass_number * _TICKS_PER_PASS
@@ -78,6 +79,7 @@ class WindowBuffer:
         """
         fitting = self._records_that_fit(self._current_batch_size())
         before = self._examples_before[: fitting + 1] - self._examples_before[0]
+        # The marks are the example indices 0, 1, 3, 7, ..., and the search finds the record that holds each.
         marks = (1 << np.arange(max(int(before[-1]), 1).bit_length())) - 1
         ticks = self._ticks[np.searchsorted(before, marks, "right") - 1]
         fits_until = self._ticks[fitting] - 1 if fitting < len(self._ticks) else self._ticks[-1]

@@ -1,4 +1,14 @@
-"""Keep this worker close to the other workers in event time, by waiting for time windows (ps.shard.alignment)."""
+"""Keep this worker close to the other workers in event time, by waiting for time windows (ps.shard.alignment).
+
+The worker sends three kinds of report to shard 0, which responds with a Window, or with None if the worker must wait:
+
+- "waiting" asks for a window that includes the next record. Times are in *ticks* of TICK_S seconds.
+- "read" says that the worker has read its batch's state and wants to push. It also shows that the worker is alive.
+- "idle" says that the worker has no records, so the others need not wait for it.
+
+A job is *strict* if it reads state, which must not include later events. If a window has a *barrier*, the workers must
+all read their state before any of them pushes. A window `is_behind` if the others have moved on without this worker.
+"""
 
 from __future__ import annotations
 
@@ -102,6 +112,7 @@ class Windows(Pacing):
         self.is_strict = membership.drift_ticks is None
         self._shard = shard
         self._reader = (generation, membership.partitions[0])
+        # Only the first report carries the membership.
         self._membership: Membership | None = membership
         self._clock = clock
         self._is_over = is_over
@@ -181,6 +192,7 @@ class Windows(Pacing):
         window = self._window
         if window is not None and ticks[0] <= window.end and self._has_reported_recently():
             is_left_behind = self.is_strict and window.is_behind
+            # Shard 0 grants barriers and size limits batch by batch, and only it can tell that a worker has caught up.
             is_reusable = (
                 not window.has_barrier and not is_left_behind and window.batch_size is None
             )

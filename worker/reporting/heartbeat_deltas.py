@@ -27,6 +27,7 @@ class HeartbeatDelta(NamedTuple):
     worker: int
     exchange: _ExchangeId
     base: _ExchangeId | None
+    # Whether the worker got the response to `base`. If not, the coordinator must send its instructions in full.
     has_response: bool
     delta: Delta | None
 
@@ -50,6 +51,7 @@ class _Exchange:
     desired: DesiredWorkerState | None = None
 
 
+# Both sides always know this empty exchange. A delta from it holds the whole message.
 _NO_BASE = _Exchange()
 
 

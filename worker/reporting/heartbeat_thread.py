@@ -105,6 +105,8 @@ class HeartbeatThread:
         self._desired: DesiredWorkerState | None = None
         # How often the coordinator's instructions have changed. Pass it to wait_for_desired_state().
         self.received = 0
+        # The sequence numbers of the latest started and the latest delivered heartbeat, and the number of heartbeats
+        # since the metrics last changed.
         self._started_count = self._delivered_count = self._quiet_beats = 0
         self._is_urgent = self._closed = False
         self._failure: BaseException | None = None
@@ -225,6 +227,7 @@ class HeartbeatThread:
     def deliver(self, timeout_s: float) -> bool:
         """Send the current status and wait until it is delivered. Return False on timeout."""
         with self._changed:
+            # A heartbeat that has already started may carry an older status, so wait for the next one.
             number = self._started_count + 1
             self._is_urgent = True
             self._changed.notify_all()

@@ -1,4 +1,9 @@
-"""Regroup chunks of stream records into batches of `batch_size` examples."""
+"""Regroup chunks of stream records into batches of `batch_size` examples.
+
+A *place* or *position* is a record's index in the worker's merged stream. A record may count as several examples, so
+sizes are measured with cumulative sums (`before`). For records of 2, 1 and 3 examples, `before` is [0, 2, 3, 6]. A
+batch of size 4 ends at index 2, the last one whose sum is at most 4, and so holds two records.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +123,7 @@ class BatchSizeGrowth(NamedTuple):
         """Return the size of the batch that begins after `place` records."""
         size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
         if self.ramps_up and place < 2 * batch_size:
+            # This is the largest power of two that is at most half of `place`.
             return max(_RAMP_EXAMPLES, (1 << place.bit_length()) // 4)
         return 2 * size if batch_size < size < self.doubled_below else size
 
@@ -204,6 +210,7 @@ def iter_batches(
                 space -= float(before[end] - before[taken])
                 taken = end
 
+                # If records remain in the piece, the next one did not fit.
                 is_full = space <= 0 or taken < last
                 if is_full or piece.begin + taken == stop:
                     yield concat_micro_batches(parts)
@@ -262,6 +269,7 @@ def iter_slate_batches(
                     size = density.limit_size(size, held, cuts[usable], before[usable])
                     end = min(end, _last_at_most(before, before[start] + size))
                     is_grown = size > density.least
+                    # Combine only batches of `size` single records, which split_every() can separate again.
                     is_full = end == start + size and end <= last
                     if is_full and not is_grown and sizes is None:
                         count = density.count_small_batches(

@@ -121,5 +121,6 @@ class CountedExamples(NamedTuple):
             event_ts_us=self.batch.event_ts_us[np.where(is_read, starts[rows], rows)],
             kinds=np.where(is_read, np.uint8(Kind.READ), twice.batch.record_kinds),
         )
+        # Updates belong to no slate (-1). Each example trains on its read, whose new row the inverse of `order` gives.
         groups = np.where(is_read, twice.groups, -1)
         return twice._replace(batch=batch, groups=groups, learned=np.argsort(order)[:size])

@@ -1,4 +1,11 @@
-"""Train on rows whose weights are counts as on that many examples, by interleaving repeats (docs/design/models.md#weights)."""
+"""Train on rows whose weights are counts as on that many examples, by interleaving repeats (docs/design/models.md#weights).
+
+Each partition is divided into *blocks* of _BLOCK offsets. A block is read in advance to build its Schedule, which
+assigns each repeat to an offset. The batch that covers that offset trains on the repeat. For example, a row with the
+count 4 trains once at its own offset and at three scheduled offsets, with the weight 1 each time. If the count exceeds
+the row's budget of repeats, the repeats get larger weights. The metrics score only the first occurrence, weighted by
+the count.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +112,7 @@ class Counting:
                     for span in prepared.batch.spans
                     for schedule in self._repeat_schedules(span)
                 ]
+                # split_every() does not support replaced event times, and would lose a closed loop's raw records.
                 if sizes and not (prepared.retimed or prepared.raw):
                     for part in prepared.split_every(max(min(sizes), 1)):
                         yield self._add_repeated_examples(part)
@@ -151,6 +159,7 @@ class Counting:
 
             for schedule in schedules:
                 part = _within(span, schedule.offsets)
+                # Match the batch's rows with the schedule's rows by their offsets.
                 _, in_rows, in_part = np.intersect1d(
                     offsets[rows], schedule.offsets[part], return_indices=True
                 )

@@ -2,6 +2,11 @@
 
 Each source partition gets an extra "partition of labels", which holds the labeled copies of its records. Both are
 merged by event time, paced by windows and resumed from offsets like any other partition.
+
+A partition of labels numbers its records in order of arrival. If no label is waiting, both partitions are at the same
+offset, and the labels can be rebuilt from there. Each row gets four extra columns: KNOWN (its label's arrival time, or
+NOT_YET in the shown copy), SHOWN_AT, its offset in the source, and OLDEST (see Arrivals). NONE_LEFT is later than any
+time. A TimedChunk has an event time for each row, and an ascending merge key for each offset.
 """
 
 from __future__ import annotations
@@ -315,6 +320,7 @@ class DelayedReader(StreamReader):
         # Cap the remaining labels' event times at the end of the log. Later times would make the model's state expire.
         is_last = name == self._last_partition
         yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
+        # Rejected and skipped records have no labels. Pad for them, so that both partitions end at the same offset.
         for gap in chunks_for_lost_range(partition, next_offset, reached, self.columns):
             yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
 
@@ -341,6 +347,7 @@ def _batch_end_limit(held: MicroBatch, size: int) -> int:
     known_us, shown_us = (delay_column(held.columns, name)[:size] for name in (KNOWN, SHOWN_AT))
     labeled = known_us > NOT_YET
     places = held.places[:size]
+    # Each label must take effect by its limit. End the batch at the first record shown after an earlier label's limit.
     limits = np.where(labeled, known_us + (known_us - shown_us) // _SLACK, NONE_LEFT)
     is_stale = ~labeled & (shown_us > np.minimum.accumulate(limits))
     if not is_stale.any():

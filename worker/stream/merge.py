@@ -63,11 +63,13 @@ def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> lis
     With n groups, each group has every nth partition. A group is read to its end before the next one begins.
     """
     groups = math.ceil(len(partitions) / MOST_MIXED)
+    # A shuffled file's keys have KEY_BITS bits, so the group number above them takes precedence.
     starts = {name: (rank % groups) << KEY_BITS for rank, name in enumerate(partitions)}
 
     def delay(feed: MergeInput) -> MergeInput:
         start = starts[feed.partition]
         order = FilePart.from_name(strip_pass_suffix(feed.partition)).order
+        # Leave a file alone if it is not shuffled, or if it is ordered by time.
         if order is None or order.time:
             return feed
 
@@ -278,6 +280,7 @@ def _merge_up_to(
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
 
+    # `places` has one entry per offset, part after part. Only valid records have rows, so pick out their positions.
     row_places_by_part = []
     invalid_records = []
     start = 0

@@ -1,4 +1,10 @@
-"""The micro-batch, which holds consecutive records of a worker's merged stream."""
+"""The micro-batch, which holds consecutive records of a worker's merged stream.
+
+There are three ways to index: a *place* in the merged stream, an *offset* in a partition, and a *row* of `columns`. For
+example, take begin=10, partitions=("a", "b"), offsets=(7, 3) and origins=[0, 1, 0]. The places 10, 11 and 12 then hold
+a's offset 7, b's offset 3 and a's offset 8. If the second record is rejected, two rows remain, and `places` is [10,
+12].
+"""
 
 from __future__ import annotations
 
@@ -127,6 +133,7 @@ class MicroBatch:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
         indices = self.places - self.begin
         numbers = self.origins_at(indices)
+        # A delayed label has an offset of its own, but this column holds that of its original record.
         if OFFSET in self.columns.schema.names:
             return numbers, delay_column(self.columns, OFFSET)
         return numbers, self.offsets_at(indices)

@@ -1,4 +1,10 @@
-"""Conversion of micro-batches of raw records to training batches. Unusable rows are rejected."""
+"""Conversion of micro-batches of raw records to training batches. Unusable rows are rejected.
+
+A record's Kind determines its effects, such as whether it is trained on (docs/design/record-kinds.md). Kind.EXAMPLE is
+0, and `kinds` is None if all records have that kind. A joiner's stream is *tallied*: a column gives each record's kind.
+It sends views and actions at once as *counters*, which only update state, and later the JOINED examples, which must not
+be counted again. A replay with a label delay instead delivers each record as UNLABELED, and later as LATE_LABEL.
+"""
 
 from __future__ import annotations
 
@@ -300,6 +306,7 @@ class _Preparer:
         # Drop the ranks, which order simultaneous events. A job that prepares batches together has no state except pair
         # counts, and pair counts do not depend on the order of events.
         whole = self._prepare(replace(raw, ranks=None))
+        # split_every() needs the state records to be exactly the training examples.
         return whole if whole.seen is None or whole.seen.batch is whole.batch else None
 
     def _prepare(self, raw: MicroBatch, arrivals: Arrivals | None = None) -> PreparedBatch:
@@ -480,6 +487,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
             for invalid in records.invalid_records
             if pass_number(invalid.record.partition) != LABELS
         ],
+        # Offsets without a row in the partitions of labels are padding, and not skipped records.
         skipped=max(0, records.skipped - arrivals.label_count + int(arrivals.is_labeled.sum())),
     )
     return replace(prepared, records=records, arrivals=arrivals)

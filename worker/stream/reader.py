@@ -3,6 +3,10 @@
 After a restore, shards may be at different stream offsets. A batch that only some shards have applied must be
 rebuilt identically, and no batch may cross a shard's offset. So reading starts at the offsets of the shard that is
 furthest behind, and ends a batch whenever it reaches the offsets of another shard.
+
+For example, if two shards are at the offsets 100 and 130, the reader first *catches up* from 100 to the *limit* 130,
+and then reads on without a limit. Catching up ignores the pacing, and does not wait for new records. A live source
+yields an *idle marker*, an empty chunk, if it has no records. The marker is *silent* if the source did not respond.
 """
 
 from __future__ import annotations
@@ -149,6 +153,7 @@ class StreamReader:
         # A subclass may set this to end batches early. It is the `cut_at` argument of iter_slate_batches().
         self._cut_at: Callable[[MicroBatch, int], int] | None = None
 
+        # If small batches are yielded together, the pacing must release enough records for all of them at once.
         combines_batches = self.at_once != 1 and not self.slate_keys and not self.sizes
         self._batching_rules = BatchingRules(
             self._event_times,

@@ -54,6 +54,7 @@ class ReplaySpec:
 
     def replay_range(self, block: Span) -> Span:
         """Return the offset range of earlier records to replay while training on the range `block`."""
+        # This solves count / (block length + count) = share. A block is no longer than its past, so the range fits.
         count = round((block.end - block.begin) * self.share / (1 - self.share))
         drawn = xxh3_64_intdigest(f"{block.partition}@{block.begin}".encode()) / 2**64
         begin = int(drawn * (block.begin - count + 1))

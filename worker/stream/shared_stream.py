@@ -175,6 +175,7 @@ class SharedStream(Generic[T]):
                 link.has_ended = True
                 link.failure = error
 
+            # Followers read `next` without a lock, so link the node only after it is complete.
             before = self._last
             self._last = link
             before.next = link

@@ -46,6 +46,7 @@ class CatalogUpdates(NamedTuple):
         """Insert each update among the counted records, before the first slate that begins after it."""
         size = seen.batch.size
         places = self.counted.places
+        # A slate's number is the stream position of its first record. The running maximum makes the numbers searchable.
         positions = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
         order = np.insert(np.arange(size), positions, size + np.arange(len(places)))
         return seen.followed_by(self.counted).select(order)

@@ -1,4 +1,8 @@
-"""Choose the column of example weights, and recognize the counts of an aggregated log."""
+"""Choose the column of example weights, and recognize the counts of an aggregated log.
+
+A row of an aggregated log stands for several examples. Its label is either binary, or a rate, whose product with the
+count is an integer.
+"""
 
 from __future__ import annotations
 

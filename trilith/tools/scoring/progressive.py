@@ -148,6 +148,8 @@ class ProgressivePredictions:
         width = len(self._prediction_columns)
 
         # Map offsets to record numbers in the input file, by undoing negative sampling, shuffling and sorting.
+        # Each record is followed by its drawn negatives, so the remainder is 0 for the record itself. `in_file` has a
+        # shuffled record's number in the whole file, and is -1 otherwise. `order` counts from the partition's start.
         offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         in_file = np.concatenate([part.in_file for part in parts])
