@@ -163,6 +163,7 @@ class ResponseWriter:
     """
 
     def __init__(self) -> None:
+        # A version and its bytes share one tuple, so that no thread reads a mismatched pair.
         self._cached_version: tuple[ModelVersion, bytes] = ModelVersion(""), b""
         # The bytes of each table's entry in unknown_fids, up to its count.
         self._entry_prefixes: dict[str, bytes] = {}
@@ -240,6 +241,7 @@ def _encode_choices(slate: Slate) -> list[bytes]:
     for candidate, score, propensity in rows:
         numbers = _CHOICE.pack(_SCORE_TAG, score, _PROPENSITY_TAG, propensity)
         choice = _CANDIDATE_TAG + _encode_varint(candidate) + numbers
+        # A choice is shorter than 128 bytes, so its length is a varint of one byte.
         parts += _CHOICES_TAG, _ONE_BYTE[len(choice)], choice
     return parts
 

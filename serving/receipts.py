@@ -2,6 +2,8 @@
 
 A server cannot tell by itself whether its response was used. The response may arrive after the client's
 deadline, or after another server's response to a hedged request.
+
+A receipt is a string that the client sends with its request, and again in its report.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class AwaitedReceipts(Generic[_Held]):
         """
         if receipt in self._unused:
             return [response]
+        # With used=True, take() only removes an earlier response, and does not remember the receipt as unused.
         earlier = self.take(receipt, used=True)
         self._held[receipt] = _Awaited(now_s + RECEIPT_TIMEOUT_S, response)
         return earlier

@@ -161,6 +161,9 @@ class ReplicaProcess:
         self._models: ModelSet | SoleProcessServer | None = None
         self._desired_models: ServedModels | None = None
 
+        # `_deletions` is the newest known list. A polling thread puts the list from the store into
+        # `_stored_deletions`, where the heartbeat thread picks it up. The applied version is 0 until a list has been
+        # applied.
         self._deletions = self._stored_deletions = NO_DELETIONS
         self._applied_deletions_version = 0
         self._deletion_task = BackgroundTask("deletions")
@@ -287,6 +290,7 @@ class ReplicaProcess:
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
+        # The heartbeat thread normally shuts the replica down, but it may never have started.
         if not self._thread.is_alive() and not self._ended.is_set():
             self._shut_down()
         return self._ended.wait(self.max_stop_s)
@@ -297,6 +301,7 @@ class ReplicaProcess:
         fault = self._fault or self.replication.fault
         exchange = self._exchange
         server = self.server
+        # These versions are read before report(), which waits for a child process to receive the lists.
         withdrawals_version = self.withdrawals.current.version
         deletions_version = self._applied_deletions_version
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
@@ -415,6 +420,8 @@ class ReplicaProcess:
         self._apply_deletions(desired.deletions)
 
         models = self._models
+        # `desired.models` is None if the models are unchanged. `held` is None while updates flow, and otherwise has
+        # the checkpoints that other jobs' models must serve.
         wanted = desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None:

@@ -1,4 +1,10 @@
-"""Build request messages from Python values, for the client and for JSON requests."""
+"""Build request messages from Python values, for the client and for JSON requests.
+
+A *row-wise* request has a map of features for each candidate. A *packed* or *columnar* request has a Column for each
+feature, with flat values of one type. If a column has `lengths`, they give each example's number of values, and 0 is
+a missing value. Some messages are built by concatenating serialized fields, which protobuf merges when it parses
+them. field_header() gives the tag and length that precede a field's bytes.
+"""
 
 from __future__ import annotations
 
@@ -172,6 +178,7 @@ def serialize_packed(
         python_values = None if index in encoded else _to_python_list(columns[index])
         try:
             if python_values is None:
+                # Together, these three pieces are a serialized Column without its name.
                 head, body, tail = encoded[index]
                 head = _serialize_name(name) + head
             else:

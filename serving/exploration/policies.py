@@ -167,8 +167,11 @@ def sample_slate(
         raise ValueError(f"there are {n} logits, but {len(deviations)} standard deviations")
     k = min(explore.places, n)
 
+    # The shift makes the seed a nonnegative int64, so it never equals _ALREADY_CHOSEN.
     seed = xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
+    # The hash is uniform in [0, 2**64), so this holds for `random_share` of all request IDs.
     is_random = xxhash.xxh3_64_intdigest(key, _RANDOM_SHARE_SEED) < (random_share or 0) * 2.0**64
+    # `chosen` stays None if fill_slate() is to draw the slate.
     chosen = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
 
     # One kernel evaluates all policies as special cases of Optimistic. Two of them draw their slates here.
@@ -207,6 +210,8 @@ def sample_slate(
     if samples is not None:
         scores[:k] = samples
     if isinstance(policy, Thompson):
+        # Overwrite the propensities with Thompson sampling's. fill_slate() has marked the chosen candidates in the
+        # scratch memory that follows them.
         win_chances(logits, deviations, chosen, CDF, np.empty(STEPS + 1), out[2 * k :])
     if random_share:
         _mix_in_uniform(propensities, n, random_share)
@@ -230,6 +235,7 @@ def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[
     remaining = logits.copy()
     chosen = np.empty(k, np.int64)
     samples = np.empty(k)
+    # Each position needs a sample for every candidate, and one kernel call should handle about BRIEF samples.
     at_once = BRIEF // len(remaining) + 1
     for place in range(0, k, at_once):
         part = chosen[place : place + at_once]

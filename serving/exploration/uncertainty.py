@@ -1,4 +1,11 @@
-"""Estimate a prediction's uncertainty from the amount of training data behind each linear weight."""
+"""Estimate a prediction's uncertainty from the amount of training data behind each linear weight.
+
+Each feature ID has one linear weight. Its *evidence* measures the training data behind that weight, and is the first
+column of a separate table (replica.evidence). A field's *gain* is its learned step-size multiplier. Each ID adds this
+to the variance of the logit, where `factor` is the ID's weight in a pooled list, and otherwise 1:
+
+gain * factor**2 / (1 / prior variance + evidence)
+"""
 
 from __future__ import annotations
 
@@ -51,10 +58,13 @@ def candidates_uncertainty(
     if name not in stores:
         return None
 
+    # Only the candidates of a model with several tables have `widths`.
     if candidates.widths is None:
         evidence = source.read({name: candidates.fids}).rows[name].ravel()
         prior = _prior_variance(stores[name], len(fields))
-    else:  # each table has its own prior, which counts as evidence
+    else:
+        # The kernel takes one prior, but each table has its own. So each table's 1 / prior is added to its evidence,
+        # and the kernel gets an infinite prior, which adds 0.
         evidence = np.empty(len(candidates.fids), np.float32)
         prior = np.inf
         for table, indices in candidates.layout.split_by_table(candidates.fids).items():
@@ -74,8 +84,12 @@ def candidates_uncertainty(
         factors = None
     else:
         places, offsets, _, poolings, _, factors = candidates.lists
-        gains[poolings == ATTENTION] = -1  # those weights are not part of the logit
+        # The weights of these fields are not part of the logit. The kernel multiplies by 1 + gains, so -1 omits them.
+        gains[poolings == ATTENTION] = -1
 
+    # The kernel sums the module's formula into both arrays of `uncertainty`. It visits the fields in `order`: the
+    # first `shared` have one list, and the others one per candidate. places[offsets[i]:offsets[i + 1]] are the
+    # indices of list i in `evidence`.
     candidate_deviations(
         evidence,
         prior,
@@ -123,6 +137,7 @@ def estimate_uncertainty(
         if field.uses_attention:  # its weights are not part of the logit
             continue
         lookup = inputs.lookups[field.table]
+        # `places` has the index of each of the field's IDs among the table's distinct IDs.
         places = lookup.inverse[field.name]
         offsets = inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
@@ -132,6 +147,7 @@ def estimate_uncertainty(
             # Examples have the same list only if its IDs and their weights are the same.
             places = (places << 32) | factors.view(np.uint32)
         if offsets is not None:
+            # Sum each example's list. Pooling divides the weights, so it divides their variance by the square.
             sums = np.diff(np.append(0.0, variance.cumsum())[offsets])
             variance = sums / field.pooling_divisors(np.diff(offsets)) ** 2
 
@@ -143,6 +159,7 @@ def estimate_uncertainty(
 
 def _step_size_gains(dense: Mapping[str, F32], fields: int) -> F32:
     """Return each feature's learned step-size multiplier minus 1 (float32[fields]); see ps.optimizers.Kalman."""
+    # The variable is float32[1 + fields, 2]. Row 0 belongs to no feature, and column 0 holds the gain minus 1.
     gains = dense.get(GAINS)
     return np.zeros(fields, np.float32) if gains is None else gains[1:, 0].copy()
 

@@ -1,4 +1,9 @@
-"""A request-serving process, which answers Predict requests from rows that its parent keeps up to date."""
+"""A request-serving process, which answers Predict requests from rows that its parent keeps up to date.
+
+The child first sends ProcessStarted. For each model version, the parent sends the new memory segments
+(SharedSegments), and then a ServedSet that refers to them. The child acknowledges only the first version. It also
+reports its metrics regularly, which shows the parent that it does not hang. It replies to Stop with Stopped.
+"""
 
 from __future__ import annotations
 
@@ -177,6 +182,7 @@ class ServingChild:
             case ServedSet(shards):
                 is_first = not self._replica.ready
                 self._replica.switch(self._rows.shard_set(list(shards), self._files))
+                # The segments are mapped now, and stay so without these descriptors.
                 while self._files:
                     os.close(self._files.popitem()[1])
                 if is_first:
@@ -194,6 +200,7 @@ class ServingChild:
         self._server.start()
 
     def _report_loop(self) -> None:
+        """Send a report in each interval until the server stops, unless a Poll has already caused one."""
         with suppress(OSError):
             while not self._server.wait(_COUNT_S):
                 if not self._was_polled:

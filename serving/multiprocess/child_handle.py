@@ -48,7 +48,11 @@ class ServingProcess:
     def send_shards(
         self, newest: ShardSet, payload: SharedPayload, files: Mapping[int, int]
     ) -> bool:
-        """Send the newest model shards to the process. Return False if that must be tried again."""
+        """Send the newest model shards to the process. Return False if that must be tried again.
+
+        payload: The ServedSet message that describes `newest`.
+        files: The descriptor of each memory segment of `newest`, by segment number.
+        """
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
@@ -59,6 +63,7 @@ class ServingProcess:
 
         if not self.try_send(payload):
             return False
+        # The child unmaps the segments that this version does not use.
         self.known &= files.keys()
         self.reported = newest
         return True

@@ -1,4 +1,13 @@
-"""The client of serving.multiprocess.fork_server, which starts that process and restarts it if it dies."""
+"""The client of serving.multiprocess.fork_server, which starts that process and restarts it if it dies.
+
+The protocol (base.forking.serve_forks) has three steps:
+
+1. The client sends sys.path, and gets no reply.
+2. The client sends a ServingProcessSpec. The server warms up, and replies with None or StartFailed.
+3. For each new process, the client sends None with a socket attached. The server replies with the child's PID.
+
+A server that `is_warming_up` has already received sys.path and an earlier spec, whose reply is still unread.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +92,7 @@ class ForkClient:
         )
         self._process = server.process
         self._channel = channel = server.channel
+        # stop() may have run before `_process` was set, and then it missed this server.
         if self._stopped:
             self._kill_fork_server()
 

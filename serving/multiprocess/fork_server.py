@@ -22,6 +22,7 @@ logger = logging.getLogger(__name__)
 def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
     """Warm up the model that the parent process describes, then fork a serving process on each request."""
     pa.set_memory_pool(pa.system_memory_pool())  # Arrow's own pool takes 4 MB for the first byte
+    # The specs that were prepared successfully. Children use the latest.
     specs: list[ServingProcessSpec] = []
 
     def prepare(spec: ServingProcessSpec | Exception) -> StartFailed | None:

@@ -36,6 +36,8 @@ class MergedMetrics:
         self._own = own
         self._lock = threading.Lock()
         self._exited_totals: Counter[_Key] = Counter()
+        # `_live_totals` has the counters of each running child. `_live_metrics` has the live model's gauges if a
+        # child holds that model. It is only replaced as a whole, so it needs no lock.
         self._live_totals: dict[int, Counter[_Key]] = {}
         self._live_metrics: dict[str, Metric] = {}
         self.refresh: Callable[[], object] = lambda: None
@@ -84,6 +86,8 @@ class MergedMetrics:
                 yield self._live_metrics.get(metric.name, metric)
                 continue
             merged = Metric(metric.name, metric.documentation, metric.type)
+            # The children may have samples of this metric even if this process has none, so the standard names count
+            # too.
             names = {sample.name for sample in metric.samples}
             names |= {metric.name + suffix for suffix in ("_total", "_bucket", "_count", "_sum")}
             for (name, labels), value in total.items():

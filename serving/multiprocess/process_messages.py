@@ -99,7 +99,9 @@ class MetricsReport:
 class ProcessState:
     """The state of a replica's sole serving process.
 
-    poll: The number of the last Poll. awaits_live: See ModelSet. has_changed: The models have just changed.
+    poll: The number of the last Poll, or 0 before the first.
+    awaits_live: The live model comes from another job, and is still in its initial load.
+    has_changed: The models have just changed.
     """
 
     poll: int

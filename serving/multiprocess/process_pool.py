@@ -2,6 +2,11 @@
 
 All processes map the same memory, so the embeddings are stored once. A child that dies or hangs is replaced.
 If this process dies, the children keep serving until a new replica takes over (docs/design/replicas.md#processes).
+
+Each child has a supervising thread, which forks it and receives its messages. One more thread publishes model
+versions, and another kills silent children. They all wait on the condition `_changed`.
+
+`orphaned_s` is None only for the subclass SoleProcessServer, whose single child exits with this process.
 """
 
 from __future__ import annotations
@@ -127,9 +132,12 @@ class MultiprocessServer:
         self._threads: list[threading.Thread] = []
 
         self._changed = threading.Condition()
+        # The replica's current model version, or None before the first.
         self._newest: ShardSet | None = None
+        # The reason for the latest failure to start a process, if any.
         self._fault: str | None = None
         self._stopping = False
+        # The clock for `heard_s`, which _kill_hung_processes() advances. It excludes pauses of this process.
         self._stopwatch_s = 0.0
 
     @property
@@ -178,6 +186,7 @@ class MultiprocessServer:
         config = self.config
         try:
             if config.tls is not None:
+                # This call only validates the certificate. Each child loads it again.
                 server_credentials(config.tls)
             self._reserve_ports()
             self._fork_server = ForkClient(self._build_process_spec(self.port))
@@ -324,11 +333,14 @@ class MultiprocessServer:
 
         try:
             if self._stopping:
+                # stop() may have broadcast its message before this process was in its slot.
                 channel.send(Stop(0.0))
             while True:
                 message, files = channel.receive()
+                # Only ProcessStarted carries a file, which is the socket for impressions.
                 for file in files:
                     self._start_impression_writer(file)
+                # None suspends the hang check, so that the time spent here does not count as the child's silence.
                 process.heard_s = None
                 self._on_message(slot, process, message)
                 process.heard_s = self._stopwatch_s
@@ -450,6 +462,7 @@ class MultiprocessServer:
         except OSError:  # this process is short of files or memory
             return False
 
+        # The lists go first, so that no process serves a version without them.
         lists = self._removal_lists()
         sent = [
             all(map(process.send_list, lists)) and process.send_shards(newest, payload, files)

@@ -1,4 +1,8 @@
-"""Share a model between processes: embeddings through shared memory, and dense weights through messages."""
+"""Share a model between processes: embeddings through shared memory, and dense weights through messages.
+
+While a replica loads another set of shards, its rows are in *interim* shards (ShardSet.interim), each identified by
+the end of its range of hash buckets. Regular shards have None as their `end_bucket`.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ def describe_shared_shards(
             rows[name] = SharedRows(table, store.memory.number, store.memory.capacity_rows)
             files[store.memory.number] = store.memory.fd
 
+        # Recipients keep only the dense weights of regular shards (AttachedRows._dense).
         is_known = end_bucket is None and all(_has_dense(before, shard) for before in known)
         descriptions.append(
             SharedShard(rows, None if is_known else shard.dense, shard.version, end_bucket)
@@ -72,6 +77,7 @@ def describe_shared_shards(
 
 
 def _has_dense(shards: ShardSet | None, shard: ReplicaShard) -> bool:
+    """Return whether a recipient's set holds this very object of dense weights. None means that it has no set."""
     return shards is not None and any(
         other.dense is shard.dense for other in shards.loaded_shards()
     )
@@ -81,6 +87,7 @@ class AttachedRows:
     """The shared-memory embedding tables that a serving process has mapped. Unused tables are unmapped."""
 
     def __init__(self) -> None:
+        # These come from the previous version: readers by segment number, and dense weights by shard number.
         self._readers: dict[int, RowReader] = {}
         self._dense: list[Mapping[str, F32]] = []
 

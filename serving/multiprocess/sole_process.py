@@ -1,4 +1,9 @@
-"""A Predict server in one child process, so that training never holds the server's GIL (docs/design/replicas.md#processes)."""
+"""A Predict server in one child process, so that training never holds the server's GIL (docs/design/replicas.md#processes).
+
+Commands have no replies. The child handles messages in order, so the parent follows a command with a numbered Poll,
+and waits for a ProcessState with at least that number. The parent also remembers the desired models, Listen and
+Withdraw, and sends them again to a replacement of the child.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +82,9 @@ class SoleProcessServer(MultiprocessServer):
         self._polls = itertools.count(1)
         self._state = ProcessState(0, (), ModelsReport(), awaits_live=False)
         self._desired_models: ServedModels | None = None
-        self._is_listening = self._has_listened = self._is_withdrawn = False
+        self._is_listening = False  # start() has told the child to listen
+        self._has_listened = False  # and that command has completed
+        self._is_withdrawn = False  # health checks must report NOT_SERVING
         self._merged.refresh = self._poll_child
 
     @property
@@ -171,6 +178,7 @@ class SoleProcessServer(MultiprocessServer):
     def _send_and_wait(self, message: object) -> None:
         """Send a command, and wait until the child has run it. Raises ServerStartError."""
         self._broadcast(message)
+        # A missing reply is no error during a regular stop. A failed start also sets `_stopping`, but with a fault.
         if not self._poll_child(START_S) and (self._fault or not self._stopping):
             raise ServerStartError(self._fault or "the serving process exited while starting")
 
@@ -185,7 +193,8 @@ class SoleProcessServer(MultiprocessServer):
             process.try_send(Withdraw())
 
     def _stale_processes(self) -> list[ServingProcess]:
-        # A new child must not serve the job's own model while it loads a promoted one.
+        # A new child must not serve the job's own model while it loads a promoted one. A child is new if
+        # `reported`, the last version sent to it, is None.
         return [
             process
             for process in super()._stale_processes()

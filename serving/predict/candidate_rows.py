@@ -48,6 +48,7 @@ class CandidateReader:
 
             # Renumbering the IDs by table is cheaper than moving each row to its ID's position.
             order = np.concatenate([*positions.values()])
+            # `order` maps new indices to old ones, and `ranks` is its inverse: [2, 0, 1] gives [1, 2, 0].
             ranks = np.empty_like(order)
             ranks[order] = np.arange(len(order))
             fids = fids[order]

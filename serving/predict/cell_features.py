@@ -2,6 +2,13 @@
 
 One kernel computes all IDs and lists, and another all numbers. Any other feature, or one with an unusual value,
 runs its own code on its own columns, so that it does not slow down the rest.
+
+A *cell* is one parsed value (predict.cells). Column c starts at cell firsts[c], which is 0 if the request omits the
+column. It has a cell for each candidate if varies[c], and otherwise one cell that all candidates share.
+
+Each feature is *constant* (requests give no value for it), *compiled* (a kernel computes it) or one of the *others*.
+A compiled feature is *unusual* in a request if the kernel cannot read its value. A result of None sends the whole
+request to the *general path* (predict.query), which also reports errors.
 """
 
 from __future__ import annotations
@@ -149,6 +156,7 @@ class CellFeatures:
 
     def _extract_constants(self, spec: FeatureSpec) -> None:
         """Compute the IDs that no request changes, and the dense inputs of missing values."""
+        # The placeholder column gives the batch one row even if the features read no columns.
         nulls = pa.RecordBatch.from_pydict(dict.fromkeys(("\0", *spec.columns), pa.nulls(1)))
         empty = InputRows(nulls, np.zeros(1, np.int64))
         fixed = spec.fixed_inference_rows
@@ -204,6 +212,8 @@ class CellFeatures:
         offsets = np.zeros(field_count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
         fids = np.empty(field_count * size + self._ids_per_byte * len(body), np.uint64)
         weights = np.empty(len(fids), np.float32) if self._has_weights else _NO_WEIGHTS
+        # The kernel fills the arrays above. `order` gets the field indices, with the shared fields first. The results
+        # count the shared fields, the IDs in `fids`, and the entries in `unusual`.
         shared, total, flagged = cells_to_fids(
             body, *cells, size, *self._id_rules, order, offsets, fids, weights, unusual
         )
@@ -262,6 +272,7 @@ class CellFeatures:
     def _spare_ids(self, ids: FieldIds) -> float:
         """Return how many more IDs the request may have. Shared IDs count once for each candidate."""
         offsets = ids.entries.offsets
+        # The shared fields come first. Without lists, each has exactly one ID.
         shared_ids = ids.shared if offsets is None else offsets.item(ids.shared)
         repeats = shared_ids * (ids.size - 1)
         count = len(ids.entries.fids) + repeats + self._constant_count * ids.size
@@ -281,6 +292,8 @@ class CellFeatures:
         for feature in (*unusual_ids, *self._other_ids):
             if spare < 0:  # before a cross repeats a long list
                 return None
+            # Members are the features that this one is computed from. If the feature varies by candidate, its shared
+            # members are repeated to match.
             members = {name: columns.get(name) or compiled[name] for name in feature.member_names}
             shared = {name: column for name, column in members.items() if has_one_example(column)}
             rows.resize_for(feature, varies=len(shared) < len(members))

@@ -3,6 +3,9 @@
 A cell has a kind, which is a bit flag, and a 64-bit word. The word is an integer, the bits of a float64, or
 begin << 32 | end, which is a range of bytes for a string and of cells for a list. The cell of column c for
 candidate i is firsts[c] + i * varies[c], so all candidates share the cell of a context column.
+
+A missing value has the kind NOTHING, which is 0. A list has the flag LIST and the flag of its values. Ranges are
+relative to the cell's own request.
 """
 
 from __future__ import annotations
@@ -75,7 +78,7 @@ def cells_to_columns(
     """
     table = _Cells(requests)
     names = requests[0].columns
-    # Both are [columns, requests].
+    # Both are [columns, requests]. Adding `cell_starts` turns a request's cell indices into those of `table`.
     firsts = np.array([request.firsts for request in requests]).T + table.cell_starts
     varies = np.array([request.varies for request in requests]).T
 
@@ -91,12 +94,8 @@ def cells_to_columns(
         # Columns of one kind are converted as one long column. A bare LIST means that all lists are empty.
         for kind in {*column_kinds.tolist()} - {wire.NOTHING, wire.LIST}:
             members = np.flatnonzero(column_kinds == kind)
-            member_cells = cells[members].reshape(-1)
-            # A context's value is converted once, and Arrow repeats it.
-            is_new = np.append(True, member_cells[1:] != member_cells[:-1])
-            values = table.to_column(member_cells[is_new], np.tile(owners, len(members))[is_new])
-            if len(values) < len(member_cells):
-                values = take_rows(values, np.cumsum(is_new) - 1)
+            # `members` are indices into this part's columns. `values` has `size` rows for each member in turn.
+            values = _convert_runs(table, cells[members].reshape(-1), np.tile(owners, len(members)))
 
             for position, member in enumerate(members.tolist()):
                 # A slice that is not copied would count the other columns' buffers in its size.
@@ -104,6 +103,16 @@ def cells_to_columns(
                     [values.slice(position * size, size)]
                 )
     return {name: columns[name] for name in names if name in columns}
+
+
+def _convert_runs(table: _Cells, cells: I64, owners: I64) -> Column:
+    """Return table.to_column(cells, owners), but convert each run of one cell, such as a context's, only once."""
+    # For the cells [7, 7, 9, 9], this converts [7, 9], and then takes the rows [0, 0, 1, 1].
+    starts_run = np.append(True, cells[1:] != cells[:-1])
+    values = table.to_column(cells[starts_run], owners[starts_run])
+    if len(values) < len(cells):
+        values = take_rows(values, np.cumsum(starts_run) - 1)
+    return values
 
 
 class _Cells:
@@ -126,7 +135,7 @@ class _Cells:
         types = int(np.bitwise_or.reduce(kinds))
         if types & wire.LIST:
             # A single value becomes a list that holds its own cell.
-            is_list = kinds >= wire.LIST
+            is_list = kinds >= wire.LIST  # LIST is the highest flag
             lengths = np.where(is_list, _range_lengths(words), kinds != wire.NOTHING)
             begins = np.where(is_list, self.cell_starts[owners] + (words >> 32), cells)
             offsets, values = _expand_ranges(begins, lengths)
@@ -169,6 +178,9 @@ def _range_lengths(words: I64) -> I64:
 
 
 def _expand_ranges(begins: I64, lengths: I64) -> tuple[I64, I64]:
-    """Return the offsets of some ranges in their concatenation, and all their indices."""
+    """Return the offsets of some ranges in their concatenation, and all their indices.
+
+    For example, begins [5, 20] and lengths [2, 1] give the offsets [0, 2, 3] and the indices [5, 6, 20].
+    """
     offsets = np.append(0, lengths.cumsum())
     return offsets, (begins - offsets[:-1]).repeat(lengths) + np.arange(offsets[-1])

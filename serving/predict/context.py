@@ -60,6 +60,7 @@ class Context(NamedTuple):
 
     def to_query(self) -> Query:
         """Return the query that scores the items, or the context alone if there are none."""
+        # Without items, a placeholder column gives the query one candidate that has no values.
         items = {self.item: pa.array(self.items)} if self.items else {"\0": pa.nulls(1)}
         query = Query(
             pa.RecordBatch.from_pydict(items),
@@ -88,6 +89,7 @@ def read_context(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -
         if (kind := message.WhichOneof("kind")) is None:
             raise no_value_error(name)
 
+        # PLURALS maps each kind of list to the kind of its elements.
         value = getattr(message, kind).values[:] if kind in PLURALS else getattr(message, kind)
         if name in rules.histories and name not in rules.fields:
             histories[name] = rules.history_items(name, value if kind in PLURALS else [value])

@@ -40,6 +40,7 @@ class FastPathReader:
         self._features = CellFeatures(spec, max_ids)
         self._max_candidates = max_candidates
         if max_ids is not None:
+            # Each candidate counts as one ID for each field.
             self._max_candidates = min(max_candidates, max_ids // max(1, len(spec.layout.fields)))
         self.accept_columns(())
 
@@ -55,6 +56,8 @@ class FastPathReader:
         fields |= {f.name: f for f in others if f.name not in fields and f.name not in counted}
 
         names = [name.encode() for name in fields]
+        # wire.read_cells() takes the concatenated names, their offsets, their hash table, and which columns take
+        # lists.
         arrays = (
             np.frombuffer(b"".join(names) or b"\0", np.uint8).copy(),
             np.cumsum([0, *map(len, names)]).astype(np.int32),
@@ -77,6 +80,7 @@ class FastPathReader:
         id_count = sum(
             f.reads == "id" and f.name not in self._spec.held for f in self._spec.features
         )
+        # These count the values per candidate of each kind. The narrowest kind needs the most candidates.
         widths = max(id_count, 1), len(layout.normalised), layout.counted, layout.paired
         narrowest = min(width for width in widths if width)
         large_size = max(1, min(BRIEF // narrowest + 1, self._max_candidates))
@@ -114,6 +118,8 @@ class FastPathReader:
             return None
 
         columns, arrays = self._columns
+        # Each column needs at most a cell per candidate, and each element of a list takes at least a byte of the
+        # body.
         capacity = len(columns) * size + len(body)
         if capacity >= 1 << 31:  # a list's range of cells must fit in a word
             return None
@@ -122,7 +128,7 @@ class FastPathReader:
         firsts = np.zeros(len(columns), np.int64)
         varies = np.zeros(len(columns), np.bool_)
         used, context_bytes = wire.read_cells(data, outline, *arrays, kinds, words, firsts, varies)
-        if used < 0:
+        if used < 0:  # the kernel cannot parse the features
             return None
 
         explore = None

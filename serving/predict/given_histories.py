@@ -1,4 +1,9 @@
-"""Add the items that a request brings, and those of its guest ID, to the stored histories of its user."""
+"""Add the items that a request brings, and those of its guest ID, to the stored histories of its user.
+
+A History feature lists the `last` most recent IDs of the feature `of`, for each ID of the feature `by`. A query's
+`histories` are by feature name and latest first. Its `session` is oldest first, and applies to the user's histories
+of the recommended item.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +74,7 @@ def add_query_histories(
             continue
         for feature in enricher.features:
             if user_histories and feature.by == user_histories[0].by:
+                # Merge the first example's user with the guest, and give that history to every example.
                 user_and_guest = np.append(
                     columns[feature.by].fids[:1], guest_user_fids(spec, query.guest)
                 )

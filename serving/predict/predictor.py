@@ -1,4 +1,10 @@
-"""The predictor, which scores a query with a model and a replica's weights."""
+"""The predictor, which scores a query with a model and a replica's weights.
+
+A request takes one of two paths. predict() extracts a Batch from a Query, with one full example per candidate.
+predict_from_features() takes the fast path's features, and usually scores them as Candidates, which store each field
+of the context once. Both replace deleted IDs, let *enrichers* fill in stored statistics, histories and attributes,
+read the weights, and run the model. `wanted` is None if the caller needs only scores and no slate.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +75,7 @@ if TYPE_CHECKING:
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import ModelWeights, WeightSource
 
-    # The fields `order` and `shared` of Candidates.
+    # The fields `order` and `shared` of Candidates: all field indices with the shared ones first, and how many are shared.
     FieldOrder = tuple[I64, int]
 
 
@@ -106,9 +112,11 @@ class Predictor:
         self.withdrawals = ServedWithdrawals()
 
         self._clock = clock
+        # The pool needs no lock, because list.pop() and list.append() are atomic.
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._candidates = CandidateReader(spec)
         self._key_fields, self._repeated_fields, self._filled_fields = find_enriched_fields(spec)
+        # The index of the field that identifies the item, if the job has one.
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
 
@@ -153,6 +161,7 @@ class Predictor:
         """
         batch = self.build_batch(query)
         item = None if self._item is None else self.spec.fid_features[self._item]
+        # A slate shows each item once. An item in the context does not distinguish the candidates.
         if wanted and item and item.columns[0] not in query.context.schema.names:
             wanted = wanted._replace(items=batch.columns[item.name].fids)
 
@@ -252,6 +261,7 @@ class Predictor:
             return batch
 
         # By the wall clock, all windows of statistics would be empty after a pause in the stream.
+        # An empty read fetches the model version without any rows.
         now_us = self.weights.read({}).version.newest_event_ts_us
         with self._borrow_pipeline() as (_, lookups):
             examples = Examples(batch, lookups, slates, now_us=now_us)
@@ -339,6 +349,7 @@ class Predictor:
         needs_batch = self._needs_batch
         if deleted := self.deleted:
             replaced = deleted.replace_in_fields(features.ids, self.spec)
+            # None means that numeric features read IDs too, which can be replaced only in a Batch.
             if replaced is None:
                 needs_batch = True
             else:
@@ -347,6 +358,7 @@ class Predictor:
         ids = features.ids
         if wanted and self._item is not None:
             items = ids.of_field(self._item)
+            # A single ID is shared by all candidates, so it does not distinguish them.
             if len(items) > 1:
                 wanted = wanted._replace(items=items)
         if needs_batch:

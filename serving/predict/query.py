@@ -335,6 +335,7 @@ def _packed_values(column: pb.Column) -> tuple[str, Sequence[Any]]:
 
 
 def _example_count(column: pb.Column) -> int:
+    """Count the examples. A list column has a length for each, and any other column a value for each."""
     return len(column.lengths) or len(_packed_values(column)[1])
 
 

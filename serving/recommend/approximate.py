@@ -1,6 +1,9 @@
 """Approximate nearest-neighbor search over a large item catalog, with a Faiss inverted-file (IVF) index.
 
 HNSW is faster but cannot update an item, and thousands change every second. Benchmark: benchmarks.recommend.
+
+Entries are added in catalog order, including unused positions, so a Faiss ID is a catalog position, and the index
+covers the first len(index) positions. An entry is the item's bias followed by its embedding.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ class IvfIndex:
         """Return the positions of approximately the top k items, best first."""
         self._faiss.omp_set_num_threads(1)  # applies to the calling thread
         with self._lock:
+            # The leading 1 multiplies the bias. Faiss returns (scores, IDs), with a row per query that is padded with
+            # -1.
             places: I64 = self._index.search(np.append(np.float32(1), user_vector)[None], k)[1][0]
         return places[places >= 0]
 

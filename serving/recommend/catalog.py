@@ -41,6 +41,7 @@ class CatalogItems(NamedTuple):
 
     def top_k(self, user_vector: F32, k: int, allowed: Bool) -> I64:
         """Return the catalog indexes of the exact top k allowed items, best first."""
+        # The kernel keeps the best k in these arrays. If fewer items are allowed, some places stay -1.
         scores = np.full(k, -np.inf, np.float32)
         places = np.full(k, -1)
         sums = np.empty(TILE, np.float32)
@@ -90,9 +91,12 @@ class ItemCatalog:
     """The catalog of recommendable items. An item's index never changes, and any thread may read `items`."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
+        # `_storage` includes spare capacity, and `items` is a view of its tiles in use. Readers keep a consistent
+        # view, because `items` is replaced as a whole when it grows.
         self.items = self._storage = _empty_items(0, 1 + dim, dict.fromkeys(attributes, ()))
         # Maps each fid to the bits of its position + 1.
         self._positions = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
+        # The number of indexes ever allocated. `_free` lists those whose items were removed.
         self._used = 0
         # Rises after items have been added or removed.
         self.membership_version = 0

@@ -1,6 +1,10 @@
 """Compute the model inputs of a Recommend request from its context and the feature IDs of items.
 
 As in Predict's fast path, FeatureSpec.extract() reads unusual values and reports invalid ones.
+
+The context is extracted once as a single example, and then repeated for each item. Usual values are read directly
+from Python objects. The *general path* builds Arrow columns and calls the predictor, which also enforces the limit on
+IDs. A feature ID is the feature's slot in the high bits, and the value's *identity* in the low bits.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class ContextReader:
             frozenset[str]() if self._needs_names else _shared_features(spec, item)
         )
 
+        # Held features have a fixed value in every request, so their defaults already apply.
         varying = {feature.name for feature in spec.input_features} - spec.held.keys()
         self._features = [f for f in (*spec.in_dependency_order, *spec.dense) if f.name in varying]
         self._counted = frozenset(spec.counted_feature_names)

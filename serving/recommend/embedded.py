@@ -1,4 +1,9 @@
-"""The candidates of a model with embeddings: a search of the catalog, rechecked and ranked by the full model."""
+"""The candidates of a model with embeddings: a search of the catalog, rechecked and ranked by the full model.
+
+The catalog scores an item as bias + embedding . user vector (recommend.factors). A *tower* is a PyTorch module's own
+function for such vectors. A Search lists items by *identity*, the low bits of a feature ID, and `identity |
+self._prefix` is the item's feature ID.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ class EmbeddingRetriever(Retriever):
 
         self._read_rows = partial(read_rows, predictor.weights)
         self._lookups = LookupBuilder({})
+        # The lock guards `_factoriser` and `_lookups`, which are not thread-safe.
         self._lock = threading.Lock()
         self._user_items = UserItemLog.from_spec(spec)
         self._exposure = Exposure.from_spec(spec)
@@ -184,6 +190,7 @@ class EmbeddingRetriever(Retriever):
         if len(fids) <= count:
             return fids
 
+        # `fids` is in descending order of the catalog's stale scores. Rescore it in chunks, from the top.
         places = keeper.catalog.indices_of(fids)
         scores = np.empty(0, np.float32)
         largest_error = 0.0
@@ -193,7 +200,8 @@ class EmbeddingRetriever(Retriever):
                 fresh = self._factoriser.item_factors(fids[start : start + count]).factors @ weights
             scores = np.append(scores, fresh)
             largest_error = max(largest_error, np.abs(fresh - stale).max())
-            # A later item would need a larger error than any so far.
+            # Later items have stale scores of at most stale[-1]. Stop once k fresh scores are so high that a later
+            # item could beat them only with a larger error than any so far.
             if np.count_nonzero(scores > stale[-1] + largest_error) >= k:
                 break
         return fids[np.argsort(-scores, kind="stable")[:count]]
@@ -209,6 +217,7 @@ class EmbeddingRetriever(Retriever):
         ]
 
         if context.guest:
+            # Read the guest's stored items by treating the guest as the user.
             user = user_history_features(spec)[0].by
             columns = {**stored.columns, user: FidColumn(guest_user_fids(spec, context.guest))}
             guest = context._replace(session=(), histories={})
@@ -299,6 +308,9 @@ class EmbeddingRetriever(Retriever):
             shortlist.rank(self._factoriser.shares, search, exposure, is_ranked=is_ranked)
             yield shortlist
 
+            # The caller resumes this generator only if its slate was short. It may have narrowed `shortlist.allowed`,
+            # and it has replaced `search.kept` if a slate with caps has grown. Without either, the next search would
+            # be the same.
             failed = np.setdiff1d(fids[:searched], fids[shortlist.allowed])
             can_improve = len(failed) > 0 or search.kept is not kept
             if not can_improve or len(excluded) > _SPARE * self._max_items:
@@ -322,6 +334,7 @@ class EmbeddingRetriever(Retriever):
             # An item that was removed and re-added during the search can appear twice.
             results = find(requested, filters)
             fids = self._distinct_items(results, excluded)
+            # A search with fewer results than requested has exhausted the catalog.
             if len(fids) >= wanted or len(results) < requested:
                 return fids[:wanted]
             requested *= 4

@@ -30,7 +30,14 @@ if TYPE_CHECKING:
 
 
 class SharedRequest(NamedTuple):
-    """The functions and values that all shortlists of a request share."""
+    """The functions and values that all shortlists of a request share.
+
+    build_batch: Returns an example for each of some items, in the request's context.
+    with_items: Returns the context with the original IDs of the shown items.
+    reasons: Returns the reason for each shown item.
+    fields: The result of Predictor.order_fields().
+    among: The number of items in the catalog.
+    """
 
     build_batch: Callable[[U64], Batch]
     with_items: Callable[[list[str]], Context]
@@ -40,7 +47,11 @@ class SharedRequest(NamedTuple):
 
 
 class EmbeddedShortlist(Shortlist):
-    """The items of a search, as feature IDs. Only the names of the selected ones are decoded."""
+    """The items of a search, as feature IDs. Only the names of the selected ones are decoded.
+
+    Call rank(), then confirm_selection() until it returns True, and then build_response(). Each call uses attributes
+    that the previous one has set. `allowed` and `best` are indices into `fids`.
+    """
 
     def __init__(self, predictor: Predictor, request: SharedRequest, fids: U64) -> None:
         self._predictor = predictor
@@ -67,6 +78,7 @@ class EmbeddedShortlist(Shortlist):
         """
         self._shares = shares
         self._is_ranked = is_ranked
+        # True if an exploration policy will choose the slate. Otherwise, the slate is the start of `allowed`.
         self._is_chosen = search.slate is not None and len(self.allowed) > 0
 
         prediction, logits, uncertainty = self._predict_items(self._batch)
@@ -90,6 +102,7 @@ class EmbeddedShortlist(Shortlist):
         """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
         pull = self._predictor.pull
         rules = exposure.rules
+        # Outcomes has a row for each item, and a last row with the totals of all items.
         self.outcomes = Outcomes.from_rows(
             pull({OUTCOMES: np.append(self.fids, exposure.global_counter_keys[0])})[OUTCOMES]
         )

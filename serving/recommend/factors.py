@@ -5,6 +5,18 @@ embeddings of the item and its attributes. The user vector is the change that th
 logit's gradient with respect to that embedding. The approximation is exact for logistic regression and FMs
 without context-item crosses or statistics, and is first-order for deep models. If the job sets a value, its
 logarithm takes the place of the logit.
+
+The gradient comes from *probes*: examples in which the item's embedding is a step along one axis. There are 4 * dim
+probes. With dim = 2 and the axes x and y, they are:
+
+```
+probe       0   1   2   3   4   5   6   7
+step        +x  +y  -x  -y  +x  +y  -x  -y
+context     yes yes yes yes no  no  no  no
+_baselines  0   0   0   0   4   4   4   4
+```
+
+So `_baselines == 0` selects the probes with the context, and `probe - _baselines` indexes `_steps`.
 """
 
 from __future__ import annotations
@@ -82,6 +94,7 @@ def extract_item_attributes(predictor: Predictor, batch: Batch) -> dict[str, F64
     for enricher in spec.enrichers:
         if isinstance(enricher, Attributes):
             for feature in enricher.filtered:
+                # Each result is complex: the float64 value, with its rounding error as the imaginary part.
                 numbers = enricher.stored_exact_values(feature, batch, predictor.pull)
                 attributes |= {
                     feature.name: numbers.real,
@@ -96,6 +109,7 @@ def _id_attribute_values(column: FidColumn) -> F64:
         return values
     lengths = column.lengths
     padded = np.full((len(lengths), lengths.max(initial=1)), NO_VALUE)
+    # The values overwrite this, except in the rows of empty lists.
     padded[:, 0] = MISSING_IDENTITY
     padded[np.arange(padded.shape[1]) < lengths[:, None]] = values
     return padded
@@ -207,6 +221,7 @@ class Factoriser:
     def _factors(self, batch: Batch) -> F32:
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(batch.size + 1) < batch.size
+        # That last example is a copy of example 0 with the item masked. Its index, -1, is the baseline of all.
         extended = select_rows(batch, np.arange(len(is_item)) * is_item)
         inputs = self._masked_inputs(extended, item=is_item, context=np.zeros_like(is_item))
         logits = self._scores(self._model.forward(inputs), np.full(extended.size, -1))
@@ -253,6 +268,7 @@ class Factoriser:
         # Take central differences along each axis, with and without the context.
         probe = self._probe_candidates if self._scores_candidates else self._probe_batch
         scores = self._scores(probe(context), self._baselines).reshape(4, self.dim)
+        # The rows of `scores` are up and down with the context, and then up and down without it.
         with_context, without_context = scores[::2] - scores[1::2]
         return np.asarray((with_context - without_context) / (2 * _STEP), np.float32)
 

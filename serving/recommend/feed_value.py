@@ -1,4 +1,9 @@
-"""Rank a feed's candidates by the value of their labels (docs/design/retrieval.md#value)."""
+"""Rank a feed's candidates by the value of their labels (docs/design/retrieval.md#value).
+
+A feed's first label is the click. The *value* is the job's formula over the predictions of all labels, in which a
+label with a positive weight is a gain and one with a negative weight is a cost. Predictions are float32[candidates,
+labels], with the click in column 0.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The filters of a Recommend request, applied to the stored attributes of items."""
+"""The filters of a Recommend request, applied to the stored attributes of items.
+
+Only the filter for availability has an `overrule` function (served_items.available_mask). The list of withdrawals may
+know of a sell-out or a restock before the model's stored attribute does, so that function can change an item's result
+either way.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +89,8 @@ def filter_mask(
 def _apply_filter(condition: AttributeFilter, attributes: Mapping[str, F64], among: Bool) -> Bool:
     """Return a mask of the items in `among` whose stored attribute meets the condition."""
     values: Values = attributes[condition.feature]
+    # _parse_filter() makes all four arrays complex or none. NumPy compares complex numbers by the real part first, so
+    # the rounding error only breaks ties.
     has_large_integers = condition.any_of.dtype.kind == "c"
     if has_large_integers:
         values = values + 1j * attributes[rounding_error_key(condition.feature)]

@@ -112,6 +112,7 @@ class TrainingRecommender:
             return top, excluded, items
 
         items, factors = self._retrieval_factors(items)
+        # These slate offsets make each context a slate of its own.
         filled = self._fill_features(contexts, np.arange(len(rows) + 1))
         users = self._factoriser.user_vectors(filled)
 
@@ -120,6 +121,7 @@ class TrainingRecommender:
         order = sorted(range(len(rows)), key=lambda row: -len(excluded[row]))
         for row in order:
             seen = excluded[row]
+            # Column 0 of `factors` is the item's bias. `best` holds indices into `items`.
             products = factors[:, 0] + factors[:, 1:] @ users[row]
             size = max(self.shortlist, 2 * k) if self.reranks else k
             best = _top_k_indices(products, size + len(seen))
@@ -129,6 +131,7 @@ class TrainingRecommender:
                 scores = self._score_items(contexts, row, items[best])
                 # Many modules only multiply their towers' vectors, which the first request shows.
                 if self.has_towers and row == order[0]:
+                    # A constant difference does not change the order, so only the range of the differences counts.
                     error = np.ptp(scores - products[best])
                     self.reranks = bool(error >= _ROUNDING * np.ptp(scores))
                 best = best[_top_k_indices(scores, k)]

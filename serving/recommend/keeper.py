@@ -2,6 +2,16 @@
 
 The catalog is updated by polling the replica's embeddings. Polling also works after a rollback or resharding,
 and in child processes that only map the shared memory.
+
+The writer (keeper_thread) repeats these steps:
+
+1. scan_changes() queues the items whose rows were written.
+2. catch_up() computes their *factors*, which are the bias and embedding that a search uses.
+3. rebuild_index_step() maintains the approximate index of a large catalog.
+4. refresh_next_chunk() advances the *sweep*, a cyclic pass over all items.
+
+The sweep is needed because factors also depend on shared weights, such as a *tower*: the part of a PyTorch module
+that computes item vectors.
 """
 
 from __future__ import annotations
@@ -112,6 +122,7 @@ class CatalogKeeper:
         self._sweep_position = self._stale_count = 0
         # The number of chunks that the sweep may still refresh before the next scan.
         self._sweep_chunks = math.inf
+        # Items of the last scan that the next scan queues once more.
         self._rechecked = np.empty(0, np.uint64)
 
         self._has_warned = False
@@ -169,6 +180,7 @@ class CatalogKeeper:
         readers = item_readers + [
             reader for name in self._state_tables for reader in self.replica.row_readers(name)
         ]
+        # The factors of this fixed ID reveal a change of the tower's layers.
         probe = np.array([slot_prefix(item.name, item.slot)], np.uint64)
         return (
             self.replica.version().newest_event_ts_us,
@@ -186,6 +198,7 @@ class CatalogKeeper:
     def searchable_items(self, only: I64 | None = None) -> CatalogItems:
         """Return the catalog without the withdrawn items, and with `only`, without all but these identities."""
         withdrawals = self._withdrawals.current
+        # The version is read before the items, so a concurrent change makes the next call rebuild the masks.
         version = self.catalog.membership_version
         items = self.catalog.items
         if len(withdrawals.keys):
@@ -208,6 +221,7 @@ class CatalogKeeper:
         mask = np.zeros(size, np.bool_)
         fids = identities.astype(np.uint64) | slot_prefix(item.name, item.slot)
         places = self.catalog.indices_of(fids)
+        # Unknown items have the index -1, and items added since the caller took its view may lie beyond `size`.
         mask[places[(places >= 0) & (places < size)]] = True
         return mask
 
@@ -231,6 +245,7 @@ class CatalogKeeper:
 
     def request_rescan(self) -> None:
         """Make the next scan_changes() rescan all items."""
+        # A new RowChanges reports all rows of its table as changed.
         self._watched = {}
         self._new.clear()
 

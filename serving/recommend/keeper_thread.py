@@ -1,4 +1,8 @@
-"""The background thread that keeps a recommender's catalog up to date."""
+"""The background thread that keeps a recommender's catalog up to date.
+
+Each round scans the replica, catches up with new and changed items, and works on the search index. Last, it advances
+the *sweep*, a cyclic refresh of all items. A model's item tower *drifts* if the sweep changes its vectors by much.
+"""
 
 from __future__ import annotations
 

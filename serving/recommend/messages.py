@@ -194,6 +194,7 @@ def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
             is_rounded_inward = (int(bound) - integer) * outward < 0
             if is_rounded_inward:
                 bound = math.nextafter(bound, outward * math.inf)
+            # For example, at_most = 2**53 + 1 becomes at_most = 2**53 + 2, with 2**53 + 2 in none_of.
             message.none_of.extend(map(str, range(int(bound), integer, -outward)))
         setattr(message, side, bound)
 

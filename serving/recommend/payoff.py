@@ -140,12 +140,15 @@ def _with_ages(
     outside_per_item: The mean number of events per item, not counting the feed's own clicks.
     is_own_find: Whether each item has no events besides those clicks.
     """
+    # The last row holds the totals, so its times are the feed's latest and first. Old items arrived within `span_s`
+    # before `young_since_s`.
     young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
     span_s = young_since_s - outcomes.first_seen_s[-1]
     if span_s <= 0 or outside_per_item <= 0:
         return Payoff(overall)
 
     # An older item has had more outside events, so its popularity is known with more certainty.
+    # `ages` runs from 1 (the oldest item) to 0, so that the times of arrival ascend.
     ages = _SAMPLED_AGES[::-1]
     certainty = np.sqrt(1 + outside_per_item * ages**2)
 
@@ -169,5 +172,7 @@ def rate_dispersion(outcomes: Outcomes) -> float:
     # These weights limit each item's influence, however often it was shown.
     weights = 1 / (1 + expected) ** 2
     prior = min(_PRIOR_SHARE * (1 / outcomes.overall_ctr - 1), 1)
+    # For a Poisson count with mean m, (clicks - expected)² - clicks has the expectation (m - expected)². Dividing by
+    # expected² gives the squared relative difference.
     excess = weights @ ((clicks - expected) ** 2 - clicks) + _PRIOR_ITEMS * prior
     return max(float(excess / (weights @ expected**2 + _PRIOR_ITEMS)), 0.0)

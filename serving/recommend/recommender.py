@@ -1,4 +1,9 @@
-"""The one path of a Recommend request, for every kind of model: sources, filters, ranker and selection."""
+"""The one path of a Recommend request, for every kind of model: sources, filters, ranker and selection.
+
+The retriever yields ranked shortlists, always at least one, until the selection finds k items in one of them. The
+response comes from the last shortlist. *Caps* limit the items per attribute value, and *trials* give the last
+positions of a slate to new items (recommend.selection).
+"""
 
 from __future__ import annotations
 
@@ -125,6 +130,7 @@ class Recommender:
             if limits and len(shortlist.fids):
                 caps = AttributeCaps(limits, shortlist.attributes())
             selected = select_items(shortlist, search, caps, trial_share)
+            # A failed confirmation removes items from `shortlist.allowed`, so this loop ends.
             while not shortlist.confirm_selection(selected.best):
                 selected = select_items(shortlist, search, caps, trial_share)
 

@@ -2,6 +2,9 @@
 
 Caps narrow the candidates until any slate of them is valid, and trials are drawn before the policy chooses.
 So the propensities stay exact, given the trials.
+
+A *cap* limits how many items of a slate share one value of an attribute. A *trial* gives one of the last positions to
+a new item, so that it collects views. Candidates are identified by their indices in the shortlist.
 """
 
 from __future__ import annotations
@@ -121,7 +124,10 @@ NO_CAPS = AttributeCaps({}, {})
 def select_items(
     shortlist: Shortlist, search: Search, caps: AttributeCaps, trial_share: float | None
 ) -> SelectedItems:
-    """Return up to k of the allowed candidates. Raises BadRequestError if the policy does not suit the model."""
+    """Return up to k of the allowed candidates. Raises BadRequestError if the policy does not suit the model.
+
+    trial_share: The share of positions for trials. None is the default share, scaled by the payoff of exploration.
+    """
     allowed = shortlist.allowed
     wanted = search.slate
     if wanted is None or not len(allowed):
@@ -140,6 +146,7 @@ def select_items(
     for trial in trials.tolist():
         allowed = allowed[allowed != trial]
     if search.caps:
+        # The trials come first, so they use up their caps. They all fit, because they were drawn within the caps.
         allowed = caps.within_caps(np.append(trials, allowed))[len(trials) :]
 
     slate = _NO_SLATE
@@ -195,6 +202,7 @@ def _draw_exploration_items(
     # If the scores are no logits, all items get the same odds.
     logits = shortlist.scores[waiting].astype(np.float64) * shortlist.are_logits
     odds: F64 = np.exp(np.maximum(logits - logits.max(), _LOWEST_LOG_ODDS))
+    # Draw without replacement from the cumulative odds. Hash seed 0 was used for `count` above.
     drawn = []
     chances = []
     for number in range(1, 1 + count):

@@ -49,6 +49,8 @@ def available_mask(predictor: Predictor, feature: Feature, fids: U64, in_model: 
     is_unavailable, listed_us = predictor.withdrawals.current.look_up(keys)
 
     mask = in_model.copy()
+    # A negative time means that the list has no entry. The two masks have opposite meanings, so equal values
+    # disagree.
     is_contradicted = (listed_us >= 0) & (is_unavailable == in_model)
     rows = np.flatnonzero(is_contradicted)
     if len(rows):

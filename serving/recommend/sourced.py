@@ -1,4 +1,10 @@
-"""The candidates of the model kind `recommender`, from its sources, ranked for the next event or for a click."""
+"""The candidates of the model kind `recommender`, from its sources, ranked for the next event or for a click.
+
+A *source* proposes candidates, for example by popularity or from the user's history. A *feed* is a recommender with a
+label: it has a click model (`retrieval.clicks`), and may have a second-stage *scorer*. Items appear as *identities*
+(int64), which are feature IDs without the feature's slot. Retrieval takes batches of requests, so `[None]` turns an
+array into a batch of one.
+"""
 
 from __future__ import annotations
 
@@ -251,6 +257,7 @@ class SourcedRetriever(Retriever):
             seed_items = np.append(seed_items, self._value.candidates(requests, search.k))
 
         scanned_items = _NO_ITEMS
+        # The first round uses no scan of the catalog, which a size of 0 stands for.
         scan_size = 0
         while True:
             kept = search.kept
@@ -277,6 +284,8 @@ class SourcedRetriever(Retriever):
                     passing &= ~self._retrieval.hidden_mask(guest, retrieved.listed.items, pull)
             yield retrieved, fids, passing
 
+            # The caller resumes only if its slate was short, and replaces `search.kept` if a slate with caps has
+            # grown. With `only`, all eligible items were candidates already.
             is_catalog_exhausted = len(scanned_items) < scan_size
             if is_catalog_exhausted or search.only is not None:
                 return
@@ -319,6 +328,7 @@ class SourcedRetriever(Retriever):
         if len(users):
             history = merge_histories(self._predictor.pull({USERS: users})[USERS])
         else:
+            # An unknown user has the ID 0 and an empty history.
             users = np.zeros(1, np.uint64)
             history = np.zeros((1, self._retrieval.state.history_width), np.float32)
 

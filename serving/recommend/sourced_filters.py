@@ -120,6 +120,7 @@ class FilteredItems:
                 offsets = stored.offsets[first_list:]
                 width = np.diff(offsets)[places].max(initial=1) if attribute.has_many else 1
                 values = np.full((len(places), width), NO_VALUE)
+                # write_padded() overwrites this, except in the rows of items without a value.
                 values[:, 0] = MISSING_IDENTITY
                 write_padded(stored.values, offsets, places, values)
                 attributes[attribute.name] = values if attribute.has_many else values.ravel()
@@ -132,6 +133,7 @@ class FilteredItems:
                     batch = Batch(
                         len(fids), {self.item.name: FidColumn(fids)}, no_numbers, times_us
                     )
+                    # Each result is complex: the float64 value, with its rounding error as the imaginary part.
                     numbers = enricher.stored_exact_values(feature, batch, self._predictor.pull)
                     attributes[feature.name] = numbers.real
                     attributes[rounding_error_key(feature.name)] = numbers.imag

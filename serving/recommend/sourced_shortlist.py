@@ -1,4 +1,12 @@
-"""Rank the candidates that the sources of a `recommender` have proposed, and give a reason for each selected one."""
+"""Rank the candidates that the sources of a `recommender` have proposed, and give a reason for each selected one.
+
+The *ranker* scores every candidate. In a *feed*, which is a recommender with a label, that score is an input of a
+click model. A feed may also have a *scorer*, whose logits fill the columns `scorer_inputs` of the click model's
+inputs. A source's *support* holds the strength with which it proposes each candidate.
+
+The caller runs rescore(), then confirm_selection() until it returns True, and then build_response(), which uses the
+names and reasons that the confirmation has stored. `allowed` and `best` are indices into `fids`.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +150,7 @@ class SourcedShortlist(Shortlist):
         sources, causes = self._strongest_sources(best)
         distinct_causes = [*{*causes}]
         cause_fids = self._retrieval.state.item_fids(np.array(distinct_causes, np.int64))
+        # One read fetches the names of the selected items, and then of the history items that led to them.
         names, are_stored = self._item_names(np.concatenate([self.fids[best], cause_fids]))
         count = len(best)
         if not all(are_stored[:count]):
@@ -210,6 +219,7 @@ class SourcedShortlist(Shortlist):
         """
         supports = self._retrieved.supports
         total = np.zeros(len(self.scores))
+        # The first source is popularity.
         popularity_root = np.sqrt(supports[0].strength)
         for source, support in zip(self._retrieval.sources, supports, strict=True):
             if source.relates_items:

@@ -1,4 +1,8 @@
-"""Keep deleted IDs out of a replica's rows and predictions, whichever model version it serves."""
+"""Keep deleted IDs out of a replica's rows and predictions, whichever model version it serves.
+
+A deleted ID is replaced by its XOR with STRANGER_SALT, so the model treats it as an ID that it has never seen. The
+`replace_` methods read only `fids`, which add() replaces as a whole.
+"""
 
 from __future__ import annotations
 

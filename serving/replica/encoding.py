@@ -86,6 +86,8 @@ _CODES = {
 
 def _round_up_to_bfloat16(scales: F32) -> F32:
     """Round non-negative float32 values up to bfloat16 precision, preserving NaN."""
+    # A bfloat16 is the high half of a float32. NaNs get the standard bit pattern first, so that the carry from the
+    # low half cannot turn one into a number.
     bits = np.where(np.isnan(scales), np.float32(np.nan), scales).view(np.uint32)
     rounded: F32 = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
     return rounded

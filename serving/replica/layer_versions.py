@@ -1,4 +1,16 @@
-"""Hold back each shard's layers until all shards have sent the same version (docs/design/replicas.md#layers)."""
+"""Hold back each shard's layers until all shards have sent the same version (docs/design/replicas.md#layers).
+
+*Layers* are the dense weights, which are spread over the shards. Large layers are sent less often than rows, so a
+block is in one of three states:
+
+- It `lacks_layers`: the shard's layers have changed, but the block omits them.
+- It has `dense` entries, which are the changed layers, or all layers in a base snapshot.
+- It has neither, so the previous layers are still current.
+
+Each shard's newest layers are therefore valid for an interval of seal times. If the intervals of all shards overlap,
+the layers belong to one version and are served together. Otherwise, the previous layers stay in service. Heartbeats
+pass `requests` to the coordinator, to get an early sync of the layers.
+"""
 
 from __future__ import annotations
 

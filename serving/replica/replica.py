@@ -1,4 +1,9 @@
-"""The replica, which holds a model's weights for inference while incremental updates are applied."""
+"""The replica, which holds a model's weights for inference while incremental updates are applied.
+
+Writers hold `_apply_lock`. Readers take no lock: they read `_published` once, and the row stores allow reads during
+writes. A replica is *complete* once it has all shards and dense variables. It becomes *ready* then, or with
+`awaits_catch_up`, once it has also caught up with training.
+"""
 
 from __future__ import annotations
 
@@ -186,6 +191,7 @@ class Replica:
         with self._apply_lock:
             if self._complete_since_s is None or not self._awaits_catch_up:
                 return
+            # The replica is not current until all shards have sent layers of one version.
             if self._layers is not None and self._layers.sealed_us is None:
                 is_current = False
             if (
@@ -377,6 +383,8 @@ class Replica:
         A partly loaded set replaces only rows, which frees old shards early. Stop applying updates first.
         """
         with self._apply_lock:
+            # A shard is None until it has loaded. A partial set can be served only if a complete old set supplies the
+            # remaining rows.
             if all(shards.shards):
                 self._awaits_catch_up = False
                 if self._layers is not None:

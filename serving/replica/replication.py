@@ -1,4 +1,9 @@
-"""Replication from the shard leaders to a serving replica, including changes of the shard count."""
+"""Replication from the shard leaders to a serving replica, including changes of the shard count.
+
+A *receiver* fetches blocks from the leaders, and a *follower* applies them to the replica. A *changeover* loads a
+whole new set of shards in the background, either from leaders with another shard count, or from a checkpoint, in
+which case it has no receiver. While *publishing* is off, updates are *held*: the receivers pause.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +113,7 @@ class LeaderReplication:
             has_checkpoint_changed = checkpoint != self._held_at
             if has_checkpoint_changed:
                 self._pin_checkpoint(checkpoint)
+            # Without a checkpoint to serve, follow the leaders if a pin has just ended or the table is new.
             if checkpoint is None and (has_checkpoint_changed or routing_table is not known_table):
                 self._apply_routing_table(routing_table)
 
@@ -153,6 +159,7 @@ class LeaderReplication:
             self._changeover = None
 
     def _apply_routing_table(self, routing_table: RoutingTable) -> None:
+        """Give the table to the receiver for its shard count. Start a changeover if the replica has another count."""
         receiver = None if self._changeover is None else self._changeover.receiver
         if receiver is not None and receiver.routing_table.shard_count == routing_table.shard_count:
             receiver.set_routing_table(routing_table)

@@ -1,4 +1,9 @@
-"""The memory for one table's rows: reserved up front, committed on use, and optionally shared."""
+"""The memory for one table's rows: reserved up front, committed on use, and optionally shared.
+
+The memory holds a header, two index buffers and the rows. The index is a hash table of cache *lines*, each with
+PLACES entries. One buffer is in use, and the index is rebuilt into the other when it grows. Each row occupies a
+*slot* of `stride` 32-bit words.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +56,7 @@ class _RegionSizes:
     @classmethod
     def for_capacity(cls, capacity_rows: int, stride: int) -> Self:
         """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
+        # The outer factor counts the buffers. The inner one lets each hold twice the lines that a full table needs.
         index = 2 * _round_up_to_huge_pages(
             2 * index_lines_for_rows(capacity_rows) * PLACES * _ENTRY_BYTES
         )

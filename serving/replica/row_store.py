@@ -1,4 +1,10 @@
-"""Row stores, in which a replica keeps one table's weights without optimizer state."""
+"""Row stores, in which a replica keeps one table's weights without optimizer state.
+
+A table's memory (row_memory) has a header, a hash index and the rows. The index consists of cache *lines* of
+layout.PLACES entries, and is rebuilt into a second buffer when it grows. The header's word layout.INDEX packs the
+number of lines and the buffer in use, so it changes with each rebuild. Rows occupy numbered slots, of which slot 0
+means none, and layout.NEXT_SLOT is the first that was never used.
+"""
 
 from __future__ import annotations
 
@@ -226,9 +232,11 @@ class RowChanges:
 
     def __init__(self, reader: RowReader, slot: int) -> None:
         self._reader = reader
+        # This is the feature's slot, which is the high bits of its IDs, and not the slot of a row.
         self._slot = slot
         self._form = reader.table.row_format
         self._seen: U64 = np.empty(0, np.uint64)
+        # The last two scans, oldest first. No table matches -1, so the first scan counts as a rebuild.
         self._last_scans = [_Scan(-1, -1)] * 2
 
     def take_changed_fids(self) -> U64:

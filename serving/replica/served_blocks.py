@@ -78,6 +78,7 @@ def make_block_preprocessor(
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
     """Return the function that preprocesses each model update before a replica applies it."""
+    # Offset stages add a frozen base model's output to the logit. preload() loads that model.
     offsets = [] if make_model is None else Pipeline.from_model(make_model()).offsets
     table_specs = [table for spec in specs for table in spec.tables]
     uncertain = {table.name: table for table in table_specs if table.serves_evidence}

@@ -134,7 +134,12 @@ class ShardSet:
         return replace(self, shards=(*self.shards[:number], shard, *self.shards[number + 1 :]))
 
     def with_reloaded_shards(self, new: ShardSet) -> ShardSet:
-        """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
+        """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace.
+
+        For example, from 2 shards to 4, the old shards end at the buckets 512 and 1024. After one new shard has
+        loaded, `interim` is {256: new 0, 512: old 0, 1024: old 1}. The next new shard ends at 512, and replaces old
+        0.
+        """
         loaded = _shards_by_end_bucket(new)
         kept = {
             end: shard for end, shard in _shards_by_end_bucket(self).items() if end > max(loaded)
@@ -158,6 +163,7 @@ class ShardSet:
 
         owners: npt.NDArray[np.integer[Any]]
         if self.interim:
+            # An ID belongs to the first interim shard whose end is above its bucket.
             owners = np.searchsorted(list(self.interim), fid_buckets(fids), side="right")
         elif len(self.shards) == 1 or self.owner is None:
             return self._loaded_tables(0).readers[table].read(fids)
@@ -207,6 +213,7 @@ def load_shard(
         raise ForeignBlockError(f"received an empty base snapshot of shard {number} of {model!r}")
 
     trim_heap()  # release the memory used to read the pieces
+    # `piece` is the last piece, which has the dense weights and the version.
     shard = ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece))
     return shard, replace(piece, base=True)
 

@@ -1,4 +1,9 @@
-"""Transport-independent request handling for one model, with status codes and request metrics."""
+"""Transport-independent request handling for one model, with status codes and request metrics.
+
+decode() returns a WireRequest if the *fast path* can parse the bytes, and otherwise a protobuf message for the
+*general path*. An `assignment` holds the impression columns that record a request's arm of an A/B test, and is empty
+outside a test. An empty model name matches any model.
+"""
 
 from __future__ import annotations
 
@@ -185,6 +190,7 @@ class ModelHandlers:
             self._metrics.answers.labels(self.name) if len(models) > 1 else None
         )
 
+        # Keep only the models that add a stateful feature which no earlier one logs.
         logged = self._logged_feature_names()
         others = []
         for model in models:
@@ -313,6 +319,7 @@ class ModelHandlers:
 
         self._acquire_compute_lock(request.model, caller, self.compute_lock)
         try:
+            # A WireRequest has None for an absent `explore`, but protobuf returns an empty message.
             is_set = isinstance(request, WireRequest) or request.HasField("explore")
             explore_message = request.explore if is_set else None
             wanted = None
@@ -478,6 +485,7 @@ class ModelHandlers:
             return handler(*arguments)
         except Exception as error:
             code = error.code if isinstance(error, ServingError) else ServingError.code
+            # The base class's code marks an internal error. Errors with other codes are meant for the client.
             if code != ServingError.code:
                 raise
             incident = self._new_id()

@@ -1,4 +1,9 @@
-"""Convert served responses to the records of the impression log, one for each shown candidate."""
+"""Convert served responses to the records of the impression log, one for each shown candidate.
+
+The candidates of a batch's responses are numbered consecutively. For example, responses with `sizes` [3, 2] have the
+`starts` [0, 3], so candidate 1 of the second response has the index 4. A query is a WireRequest (Predict's fast
+path), a Query (its general path) or a Context (Recommend).
+"""
 
 from __future__ import annotations
 
@@ -175,6 +180,7 @@ def _shown_by_rank(
 def _include_all_candidates(shown: _Rows, choices: _Columns, sizes: I64) -> tuple[_Rows, _Columns]:
     """Return all candidates in request order. Those outside the slate get nulls in the columns `choices`."""
     requests = np.repeat(np.arange(len(sizes)), sizes)
+    # Each candidate's row in `choices`. take_rows() turns -1 into null.
     choice_rows = np.full(len(requests), -1)
     choice_rows[shown.candidates] = np.arange(len(shown.candidates))
 
@@ -190,6 +196,7 @@ def _feature_columns(responses: Sequence[LoggedResponse], rows: _Rows, starts: I
     for of_one_model in zip(*(response.known for response in responses), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         served = ServedFeatures.select_rows(of_one_model, rows.candidates).columns()
+        # A served column may pack several statistics. It replaces the request's own columns for them.
         for name in served:
             for statistic in packed_statistic_names(name):
                 columns.pop(statistic, None)

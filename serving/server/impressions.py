@@ -1,6 +1,9 @@
 """Impression logging: the items shown, with their features as the model saw them, to be joined with actions.
 
 The server must log the features at prediction time, because counts and prices can change afterward.
+
+A response goes straight to the writer's queue, unless its client has announced a *receipt*: a later report of whether
+it used the response. Such a response is held until the receipt arrives. If none arrives in time, it is logged anyway.
 """
 
 from __future__ import annotations
@@ -106,6 +109,8 @@ class ImpressionLog:
 
         self._is_failing = False
         self._failed_s = float("-inf")
+        # The lock guards `_awaited_receipts` and `_bytes`, the size of all held and queued responses. Only the writer
+        # thread removes from `_queue`, so it needs no lock for that.
         self._count_lock = threading.Lock()
         self._bytes = 0
         self._first_sizes: list[int] = []

@@ -158,6 +158,7 @@ class ServingMetrics:
         logged = _collect_samples(
             self.impressions, self.impressions_unused, self._dropped_by_reason
         )
+        # A sample starts with its name, labels and value.
         return request_counts(sample[:3] for sample in (*calls, *latencies, *logged))
 
     def predictions_by_model(self) -> dict[str, int]:

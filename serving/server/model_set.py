@@ -59,11 +59,14 @@ class ModelSet:
         self._on_change = on_change
         self._lock = threading.RLock()
         self._desired_models = ServedModels(0, own.name)
+        # The live model of the latest request. It differs from `_desired_models.live` until the task has applied it.
         self._requested_live = own.name
         self._task = BackgroundTask("served models")
         self._is_stopped = False
         self._split = TrafficSplit(own.name)
+        # This dict is replaced and never modified, so it can be iterated without the lock.
         self._followed: dict[str, _FollowedModelState] = {}
+        # The end of the wait for the live model, or None until the first desired models are applied.
         self._awaited_until_s: float | None = None
 
     @property
@@ -89,6 +92,7 @@ class ModelSet:
         followed = {}
         for model in wanted.followed:
             state = before.get(model.name)
+            # A different `added` means that the model was removed and added again under the same name.
             if state is None or state.wanted.added != model.added:
                 state = self._follow_model(model, wanted)
                 self._followed = {**self._followed, model.name: state}  # in case the next one fails
@@ -108,6 +112,7 @@ class ModelSet:
         for name, state in before.items():
             if followed.get(name) is not state and state.replication is not None:
                 threading.Thread(target=state.replication.stop, daemon=True).start()
+        # A concurrent stop() may have missed the models that were just added.
         if self._is_stopped:
             self.stop()
         self._on_change()

@@ -2,6 +2,9 @@
 
 Linux lets any two processes share a port if both opt in, so two jobs could serve each other's clients. Each
 process therefore binds two abstract Unix sockets: one marks the port as shared, and one identifies the job.
+
+A socket name can be bound only once, so the processes that share a claim bind `name/0`, `name/1` and so on. The claim
+holds while any of them is bound. The names are made from "any" for the port, and from "own" for the job.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ def claim_port_for_job(job: str, key: str, address: tuple[str, int], claims: Exi
     job_name = _socket_name("own", job, key, port)
     if not _is_claimed(job_name):
         claim_unused_port(host, port, claims)
+        # STARTING lists the addresses that this process's own startup servers hold.
         if address not in STARTING:
             # This raises if another program has the port.
             ReservedPort(host, port).release()

@@ -1,6 +1,9 @@
 """Placeholder servers that report "alive but not ready" while the model loads and kernels compile.
 
 Each placeholder stops when the real server binds its port (see `base.rpc.listening`).
+
+STARTING maps each placeholder's address to the function that stops it. A port is first reserved and released at once,
+which raises PortUnavailableError if it is in use.
 """
 
 from __future__ import annotations

@@ -54,6 +54,7 @@ class OtherParts:
         """
         self.held = held
         self._parts = tuple(parts)
+        # The index of the local partition, or None if all rows are remote.
         self._own_part = next(
             (number for number, part in enumerate(self._parts) if part is None), None
         )
@@ -64,6 +65,8 @@ class OtherParts:
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
         """Read rows from all model partitions. Raises PartAwayError or PartBusyError if one cannot respond."""
+        # A route has a table's IDs grouped by partition. shard_slice(part) selects one group in `route.fids`, and
+        # that group's original positions in `route.order`. Partitions count from 0 here.
         routes = {
             table: route_fids(ids, self._shard_map, len(self._parts)) for table, ids in fids.items()
         }

@@ -1,4 +1,10 @@
-"""Infer the feature kind of one column of a Model's data (docs/design/library.md#inference)."""
+"""Infer the feature kind of one column of a Model's data (docs/design/library.md#inference).
+
+Two opinions are combined. `by_type` is the kind that the column's Arrow type implies, and `guess` is the kind that
+`trilith init` infers from its name and values. The guess wins, unless it is marked as uncertain (`is_guess`) or the
+kind is fixed. A column of numbers that may also be IDs can get two features: a categorical one, and a `second`,
+numeric one.
+"""
 
 from __future__ import annotations
 

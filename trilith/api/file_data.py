@@ -41,6 +41,7 @@ class FileData:
             key: configured.get(key) for key in ("delimiter", "header", "columns", "encoding")
         }
         inferred: Keys = {}
+        # A sample of the first records, or None if the configured format is not one that can be sampled.
         self._first: Any = None
         if configured.get("format") in (None, *FORMATS):
             sample = sample_data(path, FormatOptions(configured.get("format"), **options))
@@ -59,6 +60,7 @@ class FileData:
     def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
         first = self._first
         if first is None:
+            # A job needs a feature before it can open a reader, so a placeholder stands in for the real ones.
             job = self._load_job(
                 {**self._keys, "features": [{"name": "item", "kind": "categorical"}]}
             )

@@ -1,4 +1,11 @@
-"""The trained part of a Model: its engine, and the checks and warnings around training it."""
+"""The trained part of a Model: its engine, and the checks and warnings around training it.
+
+*Keys* are the settings of a job file as a dict. `given` are the user's keys, and `keys` add the feature kinds that
+were inferred from the first data. With learn_one(), that data is a single record, so the model keeps its first
+records. If a later one contradicts the inference, a *revision* infers the features again and, if they differ, trains
+a new model on the kept records. The features become final after _FIRST_RECORDS records, or with the first table or
+file.
+"""
 
 from __future__ import annotations
 
@@ -204,12 +211,13 @@ class Fitted:
         records = self._first_records
         guesses = self.guesses
         contradicted = guesses.contradicted_columns(record)
+        # The last record to be kept triggers a final revision, which sees all of them.
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
         if records is not None and guesses.revisions < _MOST_REVISIONS:
             shows_encoding = self._shows_label_encoding(record)
             if shows_encoding or (records and (contradicted or is_last)):
                 guesses.revisions += 1
-                # The features then stay, and warn_contradicted() warns.
+                # If the revision fails, the features stay, and warn_contradicted() warns.
                 with suppress(TrilithError):
                     fitted = self._revise_features(records, record, is_new=shows_encoding)
                     fitted.guesses.ids -= contradicted & guesses.ids
@@ -285,6 +293,7 @@ class Fitted:
 
             self.varies[column] = varies
             is_attribute = name in self.keys["bandit"].get("attributes", ())
+            # Only an untrained model has an empty list. None means that the features are final.
             has_trained = self._first_records != []
             if has_trained and varies != is_attribute:
                 role = "describing the item" if is_attribute else "context"
@@ -360,6 +369,8 @@ class Fitted:
         unfinished = self._unfinished
         source = None
         resumed_passes = 0
+        # A partition is named after its table's contents, so an equal name means that the failed call is being
+        # repeated. That call keeps its suffix and its target number of passes.
         if unfinished is not None:
             repeated = data.source(self.job, engine.spec, unfinished.suffix)
             if repeated.partitions()[0] == unfinished.partition:
@@ -381,6 +392,7 @@ class Fitted:
         engine = self.engine
         spec = engine.spec
         ledger = engine.ledger
+        # `rows` is None for files.
         rows = data.frame.rows if isinstance(data, TableData) else None
         if rows == 0:
             if is_first:
@@ -400,6 +412,7 @@ class Fitted:
             # A small table may equal an earlier one by chance, so a suffix makes it count as new.
             is_few = not is_first and data.frame.rows < FEW_ROWS
             source, passes = self._table_as_source(data, f"-{records}" if is_few else "")
+            # _table_as_source() has set `_unfinished` again, to an equal value if it resumes the failed call.
             is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, spec)

@@ -96,6 +96,7 @@ class Frame:
         # Looking up one column needs no scan.
         ordered = self._columns if len(present) > 1 else present
         columns = {name: self._arrow_column(name) for name in ordered if name in present}
+        # The placeholder column keeps the row count of a table that has none of the names.
         return pa.table(columns or {"nothing": pa.nulls(self.rows)})
 
     def _arrow_column(self, name: str) -> Any:

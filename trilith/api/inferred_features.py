@@ -59,6 +59,7 @@ def infer_kinds(
     `pairs: auto` is replaced by the pairs that the data suggests. A bandit gets `attributes`; see Fitted.varies.
 
     names: The data's columns.
+    varies: For each column whose role is known, True if it describes a bandit's item, and False if it is context.
     earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
     are_texts: Whether the data stores numbers as strings, as a CSV file does.
     """
@@ -139,6 +140,7 @@ class _KindInference:
             return None
 
         feature = {"name": entry.get("name"), **inferred, **entry}
+        # A job file expands a range in a name into several features, so a real column with such a name is escaped.
         looks_like_range = escape_ranges(str(name)) != name
         if looks_like_range and "column" not in entry and name in self._names:
             feature |= {"name": escape_ranges(name), "column": name}
@@ -323,6 +325,7 @@ class InferenceChecker:
         kinds = {feature["name"]: feature["kind"] for feature in keys["features"]}
         stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
         stated |= {entry.get("column") for entry in keys["features"] if entry["kind"] == "numeric"}
+        # The features that were only guessed to be IDs. A fraction in one of them contradicts that guess.
         self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
         self._takes_all = "features" not in given
         self._used = {*_non_feature_columns(keys), *kinds}

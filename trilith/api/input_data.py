@@ -70,6 +70,8 @@ def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bo
     """Return whether a job would shuffle a file with a table's rows."""
     from trilith.ingest.sources.ordering.order_check import check_order
 
+    # Without a rule, the job never shuffles. A rule that is not forced applies only if the rows are found to be
+    # sorted. A stored model's recipe takes precedence over the plan's.
     rule = shuffle_rule(job, plan)
     stored = None if rule is None else _newest_checkpoint(plan)
     if stored is not None:

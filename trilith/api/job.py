@@ -70,6 +70,7 @@ class Job:
 
     def __init__(self, job: Mapping[str, Any] | str | Path) -> None:
         self._job = job
+        # train() stores a function, which builds the Model on its first use.
         self._model: Model | Callable[[], Model] | None = None
 
     @property

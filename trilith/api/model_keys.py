@@ -99,6 +99,7 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
 
         if name == "weight" and isinstance(value, str):
             value = {"column": value}
+        # For example, dim=16 becomes model={"dim": 16}, which is then merged into that section.
         section = section_of[name]
         if section is not None:
             value = {name: value}

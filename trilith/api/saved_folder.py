@@ -6,6 +6,9 @@ data/        its source: a folder for more Parquet files, with an empty one that
              (new-data/ if the folder already had a data/ with other files)
 ids/         the original values of each feature's IDs
 saved.json   the name and hash of each file that save() wrote outside the store
+
+A file is *unmodified* if saved.json lists it with its current hash. Only such files belong to save(). New files are
+first *staged* in a temporary folder, and moved into place together with the save to the store.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     if MARK not in existing_text:
         _check_no_foreign_model(folder)
 
+    # A job file with only the header is left from a save that failed (see below).
     previous_job = "" if existing_text == HEADER else existing_text
     source = source_folder(folder, previous_job)
     text = render_job_file(_saved_job_keys(engine, job, source), previous_job, services)
@@ -75,12 +79,15 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
             if existing_text:
                 shutil.copymode(file, stage / JOB)
             staged |= _hash_files(stage, [JOB])
+        # List both the old and the new hashes, so that either version belongs to save() after a crash.
         _write_file_manifest(folder, stage, [*unmodified.items(), *staged.items()])
 
         definition = Definition(json.dumps(model_definition(job)), str(folder.absolute()))
         with save_engine_to_store(
             engine, str(folder / STORE), definition, warn, overwrite=overwrite
         ) as snapshot:
+            # `snapshot` names newer training that the store has kept, if any. The old job file is backed up if it
+            # describes that snapshot or has the user's edits. `file` then names the backup in the warnings below.
             is_edited = previous_job and JOB not in unmodified
             if text != existing_text and (snapshot or is_edited):
                 backup = folder / f"job-{_hash_files(folder, [JOB])[JOB]}.yaml"
@@ -221,6 +228,7 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
                 "saved model; move it to a module"
             )
         for path in _module_files(name, job.code_folder):
+            # A package that contains the target folder must not be copied into itself.
             if (job.code_folder / path.parts[0]).resolve() not in folder.resolve().parents:
                 shutil.copy(job.code_folder / path, staging_path(path))
 

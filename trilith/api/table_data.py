@@ -73,6 +73,7 @@ class TableData:
         self.frame = Frame(data)
         self._keys = keys
         self._folder = folder
+        # The row indices in training order. None means not computed, and an empty array means already in order.
         self._order: Any = None
 
     def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
@@ -109,6 +110,7 @@ class TableData:
         if self.shuffles and (job.settings.event_time is None or shuffle_rule(job, spec)):
             self._order = self._random_order(job, spec)
             if time := resolve_timestamps(job):
+                # The sort is stable, so only rows with equal times stay shuffled.
                 by_time = _time_order(self._read_column(time.column).take(self._order), time)
                 self._order = self._order[by_time] if len(by_time) else self._order
 
@@ -183,11 +185,13 @@ class TableData:
         unknown = {*self.frame.names} - {*names}
         label = examples.label
         optional = _optional_columns(examples)
+        # EventWeights is a recommender's label. Its `column` is the item, and its `click` is set only in a feed.
         if isinstance(label, EventWeights) and self._has_column(label.column):
             optional = self._optional_in_events(examples, label, unknown)
         if not unknown and self._holds_profiles(examples):
             optional |= {*examples.features.columns, *label.columns}
 
+        # If the job accepts a table without labels, that table needs no weights or groups for the metrics either.
         is_unlabeled = not self._has_any(label.label_columns)
         if is_unlabeled and (examples.impressions or optional >= {*label.columns}):
             optional.update(spec.train.metrics.group_by)
@@ -262,6 +266,7 @@ class TableData:
         if inferred:
             keys = inferred.starts(keys, rows, rows).view(np.uint64)
         _, group_of_row = np.unique(keys, return_inverse=True)
+        # `order` gives each group a random rank. A user's rows keep their order, and a slate's rows are shuffled.
         within_group = rows if user else order
         return np.lexsort((within_group, order[group_of_row]))
 

@@ -7,6 +7,7 @@ import gc
 import sys
 import threading
 
+# Set while the collections at exit are skipped. enable_gc_at_exit() clears it for a user's module.
 _skips_exit = threading.Event()
 
 
@@ -21,6 +22,7 @@ def skip_needless_collections() -> None:
 
     def promote_imported_objects(phase: str, _: object) -> None:
         nonlocal modules, is_frozen
+        # Act only before a collection, and only if modules have been imported since the previous one.
         if is_frozen or phase != "start" or modules == len(sys.modules):
             return
         modules = len(sys.modules)

@@ -37,6 +37,8 @@ class InlineItems:
             # The model now has the latest value, even if its clock is behind that of the job that stored it.
             stamped = self._reader.with_time(updates.records, 0)
             for change in self._reader.withdrawal_changes(stamped, 0):
+                # A change without a time follows all earlier ones. It only reverses entries that contradict the
+                # model.
                 self._change(change._replace(times_us=None, only_reverses=True))
 
     def withdraw(self, items: FeatureValue) -> None:

@@ -77,6 +77,8 @@ def _build_valid_examples(reader: ExampleReader, chunk: EventChunk) -> ScoringEx
         record = chunk.rejected[0]
         raise RecordsError(f"row {record.offset} is invalid: {record.reason}")
 
+    # `examples.rows` maps each example to its record's row in the chunk. `usable` and `unusable` refer to examples,
+    # and `without` to the rows that gave no example.
     examples = reader.build_examples(chunk)
     reasons = {int(examples.rows[index]): reason for index, reason in examples.unusable.items()}
     reasons |= examples.without

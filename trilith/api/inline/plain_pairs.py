@@ -1,4 +1,11 @@
-"""Pair counts and stacking in the fast path for single records, as kernel calls with prepared arguments."""
+"""Pair counts and stacking in the fast path for single records, as kernel calls with prepared arguments.
+
+*Pair counts* are label counts for single features and pairs of features, with one table row per *key*. *Stacking* is
+a regression on these counts, which adds a correction to the logit of the *core*, the main model.
+
+For each record, the caller runs fill_pair_counts(), and then apply_correction() to predict or train_one() to train.
+It calls flush() at the end. The kernels are bound to fixed arrays once, and each record overwrites these arrays.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +60,16 @@ class PlainPairs:
 
         inputs = counts.dense_input_slice(numbers)[0]
         self._inputs = inputs.data
+        # read_and_count() fills in only the inputs that are NaN, so each record resets them to this.
         self._unread = np.full_like(inputs, math.nan).data
 
         # The first kernel turns the IDs in `codes`, and the numbers, into one key per counted feature or pair.
         self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
         codes, arguments = counts.key_arguments(numbers)
         self._codes = codes[0].data
+        # The kernel's last argument is its output, with one row of keys per example.
         keys = arguments[-1][0]
+        # A key's row holds its number of examples, their total weight, and their positive weight.
         rows = np.ones((len(keys), counts.width), np.float32)
         places = np.arange(len(keys))[None]
 
@@ -81,6 +91,7 @@ class PlainPairs:
             _bind_kernel(
                 read_and_count,
                 places,
+                # These are the offsets of one slate with one example. Empty amounts make the kernel only read.
                 np.arange(2),
                 rows[:0],
                 rows,
@@ -142,6 +153,8 @@ class PlainPairs:
             self._stack()
 
             # Round each step to float32, to get exactly the result of model.loss.sigmoid().
+            # With decay = exp(-|logit|), the sigmoid is 1 / (1 + decay), or decay / (1 + decay) for a negative logit.
+            # `float32` is a view of `_logit`.
             logit = float32[0]
             float32[0] = -abs(logit)
             np.exp(self._logit, self._logit)
@@ -162,6 +175,7 @@ class PlainPairs:
 
     def _count_record(self, amounts: F32, event_ts_us: int) -> None:
         """Count the record, which is already pending."""
+        # The counts change, so even an equal record must read them again.
         self._record = b""
         if event_ts_us > self._event_ts_us:
             self._event_ts_us = event_ts_us
@@ -187,6 +201,7 @@ class PlainPairs:
         if pending:
             self._steps.apply({STACKING: self._pending_samples(pending)})
         self._until_step = examples_until_update(self._steps.dense_state(STACKING), self._link)
+        # add_counts() needs space for three removed IDs per key, for each example until the next flush.
         self._removed = self._rows.reserve_removals(3 * len(self._keys) * self._until_step)
 
     def _pending_samples(self, pending: list[Any]) -> F32:

@@ -3,6 +3,10 @@
 It serves logistic regression and factorization machines with categorical and untransformed numeric features, and
 pair counts. Anything unusual is left to the general path, which is the reference and reports errors.
 Both give the same model.
+
+Each record is written into one preallocated example, on which `ShardSteps` predicts or trains directly in the shard's
+memory. The steps begin with the first record and last until finish(). The *floor* is a last stage that shrinks the
+predictions of a poor model toward the base rate.
 """
 
 from __future__ import annotations
@@ -58,6 +62,7 @@ class PlainRecords:
     def __init__(self, engine: Engine, learner: ExampleLearner, label: LabelSpec) -> None:
         self._features = features = engine.spec.examples.features
         self._hash = lru_cache(1 << 16)(lambda text: value_identity(text, features.missing))
+        # Each entry has an ID feature's index, its column, and the high bits of its feature IDs.
         self._ids = [
             (index, feature.columns[0], feature.slot << IDENTITY_BITS)
             for index, feature in enumerate(features.fid_features)
@@ -132,12 +137,14 @@ class PlainRecords:
         steps = self._steps or self._begin_steps()
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
+        # The result is None if an ID has no row yet.
         prediction = steps.predict()
         if self._pairs is not None:
             self._pairs.fill_pair_counts()
             prediction = None if prediction is None else self._pairs.apply_correction(prediction)
+        # A slope below 1 means that the floor shrinks predictions. A weight of 0 applies it without training it.
         if prediction is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
-            return self._apply_floor(prediction, 0.0, 0.0)
+            return self._apply_floor(prediction, label=0.0, weight=0.0)
         return self._predict_with_defaults() if prediction is None else prediction
 
     def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
@@ -175,7 +182,9 @@ class PlainRecords:
                 steps.train_one(event_ts_us, updates), label, event_ts_us
             )
 
-        floored = self._apply_floor(prediction, label, 1.0) if self._model.floors else prediction
+        floored = (
+            self._apply_floor(prediction, label, weight=1.0) if self._model.floors else prediction
+        )
         return prediction, floored
 
     def _limit_label(self) -> dict[str, F32] | None:

@@ -60,6 +60,8 @@ def _score_chunks(
     for chunk in chunks:
         without_examples = {record.offset: record.reason for record in chunk.rejected}
         if len(chunk.offsets):
+            # `examples.rows` maps each example to its record's row in the chunk. `usable` and `unusable` refer to
+            # examples, and `without` to the rows that gave no example.
             examples = reader.build_examples(chunk)
             offsets.append(chunk.offsets[examples.rows])
             values.append(np.full((len(examples.rows), outputs), np.nan, np.float32))

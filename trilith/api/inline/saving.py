@@ -49,6 +49,7 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
     change = module_change(copy.description, describe_model(spec.shards))
+    # A changed module is accepted only if its variables load as they are, and its logits show no `difference`.
     needs_conversion = change.moves or change.replaced or change.unfit
     if change.is_changed and (needs_conversion or change.difference):
         raise SpecError(
@@ -57,6 +58,7 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
         )
 
     blocks = [decode_block(data) for data in copy.shards]
+    # The module is unchanged here, so the moves only fill in buffers that an earlier release did not store.
     if change.moves:
         blocks = _with_all_buffers(blocks, spec, copy.description, change)
 

@@ -1,4 +1,9 @@
-"""Predict and train on one record at a time."""
+"""Predict and train on one record at a time.
+
+A record first tries the *fast path* (plain_records), which returns None if it cannot handle the record. The fast path
+trains at once, but its stream offsets and metrics wait for flush(). Any other record becomes a batch of one, and
+takes a worker's usual steps.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +113,7 @@ class SingleRecords:
             error.add_note("The model may have trained on this record without counting it.")
             raise
 
+        # A batch must start at the committed offset, so pending records are flushed before it.
         if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
             self.flush()
         if prediction is None:

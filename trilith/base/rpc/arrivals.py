@@ -89,6 +89,7 @@ class ReceiveFirstExecutor:
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall | None:
         """Schedule a gRPC call, or reject it and return None if the server is overloaded."""
         call = NewCall(fn, args)
+        # `method` is None for a handler that does not defer its thread.
         method = getattr(call.behavior, REQUEST_FIRST, None)
         if call.behavior is REJECTION.stream_unary or self._will_miss_deadline(method, call):
             call.reject(_BEHIND.encode())
@@ -101,12 +102,15 @@ class ReceiveFirstExecutor:
         job = self._threads.create_call()
 
         def on_request_received(body: bytes | None, *, is_cancelled: bool) -> None:
+            # `_unfinished` tracks the calls whose requests are still arriving. remove() returns False if it has
+            # canceled the call.
             if not self._unfinished.remove(call):
                 self._rejected(method, grpc.StatusCode.CANCELLED)
             if is_cancelled:
                 self._was_late = True
                 self._threads.detach(job)
                 return
+            # A call that is no longer counted was detached from the limits, because its client was slow.
             job.work = call.with_request(self.admit(body, was_slow=not job.is_counted))
             self._threads.schedule(job)
 

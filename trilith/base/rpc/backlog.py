@@ -39,6 +39,7 @@ class BacklogEstimator:
         self._mean_call_s = 0.0
         self._last_response_s: float | None = None
         self._period_ends_s = -math.inf
+        # The shortest deadlines of the current and the previous period.
         self._min_wait_s = self._previous_min_wait_s = math.inf
 
     def record_deadline(self, left_s: float) -> None:
@@ -48,6 +49,7 @@ class BacklogEstimator:
             return
         with self._lock:
             if now_s >= self._period_ends_s:
+                # If a whole period has passed without calls, the old minimum is forgotten.
                 is_next = now_s < self._period_ends_s + _PERIOD_S
                 self._previous_min_wait_s = self._min_wait_s if is_next else math.inf
                 self._min_wait_s = math.inf

@@ -209,6 +209,7 @@ class CallThreadPool:
             else:
                 worker.job = None
                 self._idle_workers.append(worker)
+        # detach() has already notified gRPC of a call that is not counted.
         if is_counted:
             job.notify_done()
         if following is not None:
@@ -219,7 +220,7 @@ class CallThreadPool:
                     self._idle_workers.remove(worker)
                     return None
             worker.wake.acquire()  # a call was assigned just as the wait timed out
-        return worker.job
+        return worker.job  # None if shutdown() has woken the thread
 
 
 class ExecutorAdapter(ThreadPoolExecutor):

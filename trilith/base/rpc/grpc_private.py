@@ -55,6 +55,8 @@ class NewCall:
         """Wrap the arguments that gRPC passed to the pool's submit()."""
         self._run = run
         self._args = args
+        # gRPC passes its worker function, the call's event and state, the handler, a function that returns the
+        # request, and further arguments. with_request() replaces the fifth.
         _, self._event, self._state, self.behavior, *_ = args
 
     @property
@@ -91,6 +93,9 @@ class NewCall:
 
         failed: Receives any exception, which would otherwise kill gRPC's accepting thread.
         """
+        # `state.due` holds a token for each pending operation. _possibly_finish_call() removes the token, and gRPC
+        # expects its result from on_message(). The call's lock is held here, so the token is added before that can
+        # happen.
         state, token = self._state, _server._RECEIVE_MESSAGE_TOKEN  # noqa: SLF001
 
         def on_message(done: Any) -> tuple[Any, Any]:
@@ -205,6 +210,7 @@ class _SelfTest:
                 future = call.future(_ENDS["Echo"][1])
                 future.add_done_callback(self._results.put)
                 found = self._results.get(timeout=_TIMEOUT_S)
+                # gRPC's futures are exceptions too, so the call's own future must be told from an error.
                 if isinstance(found, Exception) and found is not future:
                     raise found
                 is_responded = future.code() is grpc.StatusCode.OK

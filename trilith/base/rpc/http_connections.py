@@ -70,6 +70,7 @@ class ReloadingTlsContext:
         return self._context
 
     def _load_context(self) -> ssl.SSLContext:
+        # Reading records the state of the files for have_changed(). The ssl module loads them by path.
         self._files.read()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*self._cert_and_key)
@@ -187,8 +188,10 @@ class HttpConnections:
         self._certificates = certificates
         self._loop = asyncio.get_running_loop()
         self._max_connections = limit
+        # The connections by their aiohttp protocol, with the least recently used first.
         self._connections: dict[asyncio.BaseProtocol, Connection] = {}
         self._opening_tasks: set[asyncio.Task[None]] = set()
+        # This starts the periodic check, which schedules itself again.
         self._abort_expired()
         for listener in listeners:
             listener.setblocking(False)
