@@ -137,7 +137,7 @@ class PlainRecords:
         steps = self._steps or self._begin_steps()
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
-        # The result is None if an ID has no row yet.
+        # The result is None if an ID has no row yet, or if the prediction is not finite.
         prediction = steps.predict()
         if self._pairs is not None:
             self._pairs.fill_pair_counts()
