@@ -1,7 +1,7 @@
 """All uses of gRPC's private API, and a self-test that checks whether that API still works.
 
 By default, gRPC gives each call a thread that then waits for the request, and a rejection needs a thread too. The
-public API offers no alternative, so servers receive requests and reject calls themselves. This gains about 5% at
+public API offers no alternative, so servers receive requests and reject calls themselves. This gains under a tenth at
 normal load, but an overloaded server responds in time several times as often (docs/reference/benchmarks.md#private-apis).
 
 Any grpcio release may break this, so each process first makes a few test calls (private_api_works). If
