@@ -32,10 +32,10 @@ def ctrl_c_in_push(number):
     """Send SIGINT at the worst time: a shard has the weights of a batch, but not its offsets."""
     calls, advance = count(), Progress.advance
 
-    def interrupted(*arguments):
+    def interrupted(*arguments, **keywords):
         if next(calls) == number:
             signal.raise_signal(signal.SIGINT)
-        advance(*arguments)
+        advance(*arguments, **keywords)
 
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:

@@ -77,9 +77,9 @@ def test_nested_progress_sets_the_text_of_the_outer_one(
     with show_progress("outer") as outer:
         with show_progress("inner") as inner:
             assert inner is outer
-            assert outer.what == "inner"
+            assert outer.text == "inner"
             inner("inner, half")
-        assert outer.what == "outer"
+        assert outer.text == "outer"
     with show_progress("another") as other:
         assert other is not outer
 

@@ -162,8 +162,8 @@ def test_a_bandit_solves_only_its_heads(tmp_path):
     predictor = predictor.with_model(lambda: model)
     given = {"user": 1, "age": 3}, [{"item": "i1"}, {"item": "i2"}]
     expected = predictor.predict(query(predictor, *given))
-    heads = set(model.core._cache._slots)
+    heads = set(model.core._heads.cache._slots)
     request = reader.decode(row_wise_request(*given).SerializeToString())
     served = predictor.predict_from_features(reader.extract_features(request, FIRST_S * 10**6))
     np.testing.assert_allclose(served.probabilities, expected.probabilities, rtol=1e-5)
-    assert set(model.core._cache._slots) == heads
+    assert set(model.core._heads.cache._slots) == heads
