@@ -1,9 +1,11 @@
 """`--json` writes the results to a file, or without a file to standard output."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from tests.e2e.jobs import write_job
@@ -70,8 +72,18 @@ def test_tune_does_not_write_json_over_the_job_file(job: str) -> None:
     assert Path(job).read_text() == before
 
 
-def test_a_job_file_after_the_option_is_not_overwritten(job: str) -> None:
-    text = "# A job\n" + Path(job).read_text()
+def test_earlier_results_with_a_yaml_name_are_replaced(job: str) -> None:
+    for _ in range(2):
+        result = CliRunner().invoke(app, ["train", "--json", "out.yaml", job])
+        assert result.exit_code == 0, result.output
+    assert json.loads(Path("out.yaml").read_text())["examples"] == 1_000
+
+
+@pytest.mark.parametrize(
+    "dump", [json.dumps, yaml.safe_dump, partial(yaml.safe_dump, default_flow_style=True)]
+)
+def test_a_job_file_after_the_option_is_not_overwritten(job: str, dump) -> None:
+    text = dump(yaml.safe_load(Path(job).read_text()))
     Path(job).write_text(text)
 
     result = CliRunner().invoke(app, ["train", "--json", job])

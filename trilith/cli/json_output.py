@@ -1,5 +1,6 @@
 """The option `--json [FILE]`, which writes a command's results to a file or to standard output."""
 
+import json
 import sys
 from contextlib import redirect_stdout
 from contextvars import ContextVar
@@ -54,13 +55,22 @@ def _is_output_file(word: str | None) -> bool:
 
 
 def _is_job_file(path: Path) -> bool:
-    """Return whether a path holds a job, which the results must not overwrite. Earlier results start with a bracket."""
+    """Return whether a path holds a job, which the results must not overwrite."""
     if path.suffix not in (".yaml", ".yml"):
         return False
     try:
-        return path.read_bytes()[:1] not in (b"", b"{", b"[")
+        content = path.read_bytes().strip()
     except OSError:
         return False
+
+    # Earlier results are always JSON. A job may be JSON too, and then has a section for its model or its source.
+    try:
+        document = json.loads(content)
+    except ValueError:
+        return bool(content)
+    if not isinstance(document, dict):
+        return False
+    return any(isinstance(document.get(key), dict) for key in ("source", "model", "bandit"))
 
 
 def _is_option(word: str) -> bool:
