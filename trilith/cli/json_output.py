@@ -26,7 +26,7 @@ class JsonResultsCommand(ConsoleCommand):
         completed = []
         for word, next_word in zip_longest(args, args[1:]):
             completed.append(word)
-            if word == "--json" and not _is_output_file(next_word):
+            if word == "--json" and not _is_output_file(next_word, args):
                 completed.append(_STDOUT_PLACEHOLDER)
         return super().parse_args(ctx, completed)
 
@@ -49,9 +49,14 @@ def write_json_results(json_file: Path, text: str) -> None:
         write_output(json_file, text + "\n")
 
 
-def _is_output_file(word: str | None) -> bool:
-    """Return whether the word after --json is its value."""
-    return word is not None and not _is_option(word) and not _is_job_file(Path(word))
+def _is_output_file(word: str | None, args: list[str]) -> bool:
+    """Return whether the word after --json is its value, and not an option or a job file argument."""
+    if word is None or _is_option(word):
+        return False
+
+    # In `job.yaml --json job.yaml`, the user means the value. The command then rejects it as an input.
+    is_repeated = args.count(word) > 1
+    return is_repeated or not _is_job_file(Path(word))
 
 
 def _is_job_file(path: Path) -> bool:
