@@ -1,4 +1,4 @@
-# The job that all recipes run. It ranks items, logs impressions and trains on clicks.
+# The job that all deployment templates run. It ranks items, logs impressions and trains on clicks.
 # Replace it with your job, but keep the sections below `model`. This folder is copied into the image, so put no secrets here.
 job: shop
 
@@ -31,7 +31,7 @@ serve:
   notice: 5s    # time for all load balancers to notice a shutdown
   grace: 5s
 
-# This section applies only with --cluster. The recipe kubernetes/ray has enough capacity for it.
+# This section applies only with --cluster. The template kubernetes/ray has enough capacity for it.
 cluster:
   shards: 2
   workers: 1
