@@ -113,18 +113,19 @@ def test_moving_a_feature_to_another_table_is_rejected(store: Path) -> None:
         check_plan(plan, ResumeSpec())
 
 
+def test_a_compatible_change_to_a_feature_is_accepted(store: Path) -> None:
+    features = with_changes("user", ttl="1h", learning_rate=0.5, slot=1)
+    assert check_plan(plan_of(store, features), ResumeSpec()).changes == ()
+
+
 @pytest.mark.parametrize(
-    ("name", "changes"),
-    [
-        ("user", {"ttl": "1h", "learning_rate": 0.5, "slot": 1}),
-        ("tags", {"separator": None}),
-        ("age", {"missing": 20}),
-    ],
+    ("name", "key", "value"), [("tags", "separator", None), ("age", "missing", 20)]
 )
-def test_a_compatible_change_to_a_feature_is_accepted(
-    store: Path, name: str, changes: dict[str, Any]
+def test_a_change_to_the_values_of_a_feature_is_accepted_with_a_warning(
+    store: Path, name: str, key: str, value: object
 ) -> None:
-    assert check_plan(plan_of(store, with_changes(name, **changes)), ResumeSpec()).changes == ()
+    plan = plan_of(store, with_changes(name, **{key: value}))
+    assert f"{name} has another `{key}`" in check_plan(plan, ResumeSpec()).changes[-1]
 
 
 def test_reordered_and_renamed_features_keep_their_stored_slots(store: Path) -> None:

@@ -84,11 +84,13 @@ def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collectio
 
     previous = Provenance.decode(stored.definition)
     current = Provenance.decode(job.definition)
+    reset_features = {feature.name for feature in job.features or () if feature.is_reset(reset)}
+    edited_inputs = describe_edited_inputs(previous, current, features | reset_features)
     return replace(
         edits,
         keys=_edited_keys(previous, current),
         code=previous.edited_code(current),
-        unseen_inputs=(*edits.unseen_inputs, *describe_edited_inputs(previous, current)),
+        unseen_inputs=(*edits.unseen_inputs, *edited_inputs),
     )
 
 

@@ -11,23 +11,47 @@ if TYPE_CHECKING:
     from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
 
-# These keys change a feature's values. Editing any other such key needs a reset (ps.features).
-_VALUE_KEYS = ("in_requests", "attribute_of")
+# The keys that can change a feature's values without a reset (ps.features), with their defaults.
+_VALUE_KEYS: dict[str, object] = {
+    "aligned_with": None,
+    "attribute_of": None,
+    "date_format": None,
+    "in_requests": None,
+    "missing": None,
+    "number_format": None,
+    "oldest_first": False,
+    "padding": None,
+    "separator": None,
+    "transform": "none",
+    "zone": None,
+}
+# These keys select the event time. The keys `unit` and `format` only parse it, and may be inferred.
+_TIME_KEYS = ("column", "zone", "records_per_s")
+_CLOCK_KINDS = ("hour_of_day", "day_of_week")
 
 
-def describe_edited_inputs(stored: Provenance, job: Provenance) -> Iterator[str]:
-    """Describe the edits that may change the values of existing features."""
+def describe_edited_inputs(
+    stored: Provenance, job: Provenance, ignored: Collection[str] = ()
+) -> Iterator[str]:
+    """Describe the edits that may change the values of existing features.
+
+    ignored: The names of the features that are added, removed or reset.
+    """
     if stored.keys.get("missing") != job.keys.get("missing"):
         yield "the key `missing` has changed"
     if _conflicts(stored.keys.get("explode"), job.keys.get("explode")):
         yield "the key `explode` has changed"
 
     yield from _edited_columns(stored, job)
+    yield from _edited_boundaries(stored, job, ignored)
 
     stored_features = {feature["name"]: feature for feature in stored.keys.get("features", [])}
     for feature in job.keys.get("features", []):
-        if previous := stored_features.get(feature["name"]):
-            yield from _edited_feature_keys(previous, feature)
+        previous = stored_features.get(feature["name"])
+        if previous is None or feature["name"] in ignored:
+            continue
+        yield from _edited_feature_keys(previous, feature)
+        yield from _edited_sources(stored, job, feature)
 
 
 def describe_added_inputs(
@@ -63,10 +87,36 @@ def _edited_columns(stored: Provenance, job: Provenance) -> Iterator[str]:
             yield f"{previous['function']} was edited"
 
 
+def _edited_boundaries(
+    stored: Provenance, job: Provenance, ignored: Collection[str]
+) -> Iterator[str]:
+    """Describe the numbers whose pair counts are looked up in other buckets than before."""
+    stored_boundaries = _pair_boundaries(stored)
+    boundaries = _pair_boundaries(job)
+    if stored_boundaries is None or boundaries is None:
+        return
+
+    for name in sorted(stored_boundaries.keys() | boundaries.keys()):
+        if name not in ignored and stored_boundaries.get(name) != boundaries.get(name):
+            yield f"the feature {name} has other `pairs.boundaries`"
+
+
+def _pair_boundaries(provenance: Provenance) -> dict[str, list[float]] | None:
+    """Return the bucket boundaries by feature, or None if the job counts no pairs."""
+    pairs = provenance.keys.get("pairs")
+    if isinstance(pairs, dict):
+        return pairs.get("boundaries") or {}
+    return {} if pairs == "auto" else None
+
+
 def _edited_feature_keys(stored: dict[str, Any], job: dict[str, Any]) -> Iterator[str]:
-    for key in _VALUE_KEYS:
-        if stored.get(key) != job.get(key):
+    for key, default in _VALUE_KEYS.items():
+        if stored.get(key, default) != job.get(key, default):
             yield f"the feature {job['name']} has another `{key}`"
+
+    # Without `truncate`, a record with too many values is rejected instead of changed.
+    if job.get("truncate") and stored.get("max_values") != job.get("max_values"):
+        yield f"the feature {job['name']} has another `max_values`"
 
     # The examples can be cut to a shorter length, but not extended.
     stored_length = stored.get("last")
@@ -74,6 +124,28 @@ def _edited_feature_keys(stored: dict[str, Any], job: dict[str, Any]) -> Iterato
     is_shorter = stored_length and length and length < stored_length
     if length != stored_length and not is_shorter:
         yield f"the feature {job['name']} may have more entries than before"
+
+
+def _edited_sources(stored: Provenance, job: Provenance, feature: dict[str, Any]) -> Iterator[str]:
+    """Describe the edits of other sections that make a feature read other data."""
+    name = feature["name"]
+    if feature.get("kind") in _CLOCK_KINDS:
+        if _time_source(stored) != _time_source(job):
+            yield f"the feature {name} reads another `event_time`"
+        return
+
+    # A computed column hides the source's column of the same name.
+    stored_columns = stored.keys.get("computed", {})
+    job_columns = job.keys.get("computed", {})
+    for column in (feature.get("column") or name, feature.get("weights")):
+        if (column in stored_columns) != (column in job_columns):
+            state = "now" if column in job_columns else "no longer"
+            yield f"the column {column} of the feature {name} is {state} computed"
+
+
+def _time_source(provenance: Provenance) -> list[object]:
+    section = provenance.keys.get("event_time", {})
+    return [section.get(key) for key in _TIME_KEYS]
 
 
 def _conflicts(stored: object, job: object) -> bool:
