@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.ps.store.description import ModelDescription
 
+# Maps the stored weights, by variable, to the values to add to some of them.
 Shifts: TypeAlias = "Callable[[Mapping[str, F32]], Mapping[str, F32]]"
 
 
@@ -46,6 +47,7 @@ class Move(NamedTuple):
     initial: F32 | None = None
 
 
+# The move of a variable that takes no stored values.
 FRESH = Move(source=None, axes=())
 
 

@@ -3,6 +3,9 @@
 Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
 adapted (ps.store.changes.dense_fit) and split again across shards (ps.dense.slices). Old tables are migrated
 (ps.store.changes.migration). Before dense variables are adapted, they and the rows follow their labels (ps.store.changes.label_plan).
+
+A *header* is a block with all of a shard's state except its rows. A *sliced* variable is a large dense variable of which
+each shard holds a slice. A *renewed* table keeps its IDs, but gets initial weights and optimizer state.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
 
 # The top 16 bits of a feature ID are its slot, the number of its feature.
 _SLOT_SHIFT = np.uint64(48)
+_SLOT_COUNT = 1 << 16
 
 
 class ResetFilter:
@@ -60,9 +64,11 @@ class ResetFilter:
     ) -> None:
         """Create a filter that drops the tables, slots and dense variables in `names`.
 
+        fit: The conversion of dense variables to the job's shapes and inputs.
         sliced: The dense variables that the job splits across shards, by default the same as in the
             checkpoint.
-        reslices: Whether dense weights move between shards. If so, use convert_headers() to get the dense variables.
+        reslices: Whether a shard's dense variables may depend on those of other stored shards. If so, get them from
+            convert_headers(), which sees all shards, instead of from filter_block().
         widths: The new width of each migrated table.
         renewed: The tables that keep their IDs, with the initial rows for `seed`.
         labels: The conversion to the job's labels, if they have changed. It needs `reslices`.
@@ -76,10 +82,11 @@ class ResetFilter:
         self._seed = seed
         self.reslices = reslices
 
+        # The reset slots by table, from the names of the form TABLE.SLOT.
         self._slots: dict[str, list[int]] = {}
         for name in sorted(self._names):
             table, _, slot = name.rpartition(".")
-            if table and slot.isdecimal() and int(slot) < 1 << 16:
+            if table and slot.isdecimal() and int(slot) < _SLOT_COUNT:
                 self._slots.setdefault(table, []).append(int(slot))
 
     def __contains__(self, name: object) -> bool:
@@ -89,8 +96,9 @@ class ResetFilter:
     @property
     def changes_anything(self) -> bool:
         """Whether this filter drops or converts anything when a checkpoint is loaded."""
-        is_fitted = self._fit is not None and bool(self._fit.changed_variables)
-        return bool(self._names or self._widths or self._renewed) or is_fitted or self.reslices
+        adapts_variables = self._fit is not None and bool(self._fit.changed_variables)
+        drops_or_converts_rows = bool(self._names or self._widths or self._renewed)
+        return drops_or_converts_rows or adapts_variables or self.reslices
 
     @property
     def converted_variables(self) -> frozenset[str]:
@@ -110,8 +118,8 @@ class ResetFilter:
         return self._widths.get(table, width), state_width
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
-        """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
-        rows = pad_rows(rows, self._widths.get(table, 0))
+        """Migrate, relabel or renew a table's rows, and drop its reset slots. Return `rows` itself if nothing changes."""
+        rows = pad_rows(rows, self._widths.get(table, 0))  # a width of 0 pads nothing
         if self._labels:
             rows = self._labels.convert_rows(table, rows)
         if spec := self._renewed.get(table):
@@ -190,6 +198,7 @@ def build_reset_filter(
     """Build the filter that converts a checkpoint for these shards of a job.
 
     reset: The features, tables, slots (TABLE.SLOT) and dense variables that start empty.
+    specs: The shards to convert for. If there are none, the filter only drops the parts in `reset`.
     resumes: Whether the reset tables of a feed's scorer keep the IDs of unchanged features.
     """
     stored = manifest.description
@@ -213,14 +222,17 @@ def build_reset_filter(
     names = PartNames(stored.features, specs[0].features, reset)
     fit = DenseFit(plan.result, specs, names, change)
 
-    # Weights move between shards if a variable starts or stops being sliced, or if a sliced one is adapted.
-    was_sliced = _sliced_variables(stored)
+    # `held` is the slice that a shard holds, or None if the variable is not sliced.
     sliced = {
         variable.name for spec in specs for variable in spec.dense if variable.held is not None
     }
-    resliced = (was_sliced ^ sliced) | (was_sliced & fit.changed_variables)
+    was_sliced = _sliced_variables(stored)
+    starts_or_stops_slicing = was_sliced ^ sliced
+    adapted_slices = was_sliced & fit.changed_variables
+    resliced = starts_or_stops_slicing | adapted_slices
     kept_variables = stored.dense.keys() - dropped
     moves_between_shards = len(manifest.shards) > 1 and bool(resliced & kept_variables)
+    # These conversions may compute a variable from others, which other shards may hold.
     needs_all_variables = bool(change.moves or change.replaced or labels or fit.changes_regressions)
 
     return ResetFilter(
@@ -241,6 +253,7 @@ def _outdated_slots(
     """Return the stored slots (TABLE.SLOT) of these tables whose features were removed or changed."""
     features = job.features or ()
     changed = feature_differences(stored.features or (), features)
+    # A feature's `reset_name` is its TABLE.SLOT.
     unchanged_slots = {
         feature.reset_name for feature in features if feature.in_use and feature.name not in changed
     }
@@ -265,6 +278,7 @@ def _migrated_widths(stored: ModelDescription) -> dict[str, int]:
 
 
 def _label_fit(plan: LabelPlan, specs: Sequence[ShardSpec]) -> LabelFit | None:
+    """Return the converter that carries out the plan, or None if the plan changes nothing."""
     if not (plan.variables or plan.replaced or plan.tables):
         return None
     # Imported lazily, because loading its kernels is too slow for offline commands.

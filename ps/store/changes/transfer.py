@@ -5,7 +5,8 @@ are reset and reported. Stream state (positions, clocks, statistics and admissio
 job that resumes the same stream.
 
 `resumes` is True for such a job. A slot is one feature's rows in a table, and a feature's `reset_name` is its
-TABLE.SLOT. A stacked regression is a dense variable whose inputs include the label counts in the table PAIRS.
+TABLE.SLOT. A *part* is a feature, table, slot or dense variable. A *state table* holds counts, histories or ID strings
+instead of weights. A stacked regression is a dense variable whose inputs include the label counts in the table PAIRS.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ _ONLY_THE_RANKER = (
 class TransferDifferences:
     """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
 
-    left_out: Stored parts that the job does not have. restarted: Parts that the job resets, with the reasons.
+    left_out: Stored parts that the job does not have.
+    restarted: Parts that the job has but cannot copy, so that they start empty, with the reasons.
     new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
     changed: Messages about slots whose rows are copied although their TTL or admission differs, and other notes.
     """
@@ -84,6 +86,8 @@ def transfer_differences(
 
     job: The job's description, with its features assigned to the store's slots.
     """
+    # Features, tables and dense variables are compared in that order. Each step adds to these two, and treats the
+    # parts that earlier steps have listed as reset.
     restarted: dict[str, str] = {}
     left_out: list[str] = []
     if stored.features is not None and job.features is not None:
@@ -91,6 +95,7 @@ def transfer_differences(
         if not resumes:  # a resumed job keeps the slots of its removed features
             left_out += _left_out_features(stored, job)
 
+    # This describes the stored model after its conversion to the job's labels.
     relabeled = plan_labels(stored, job, reset).result
     for name, table in relabeled.tables.items():
         if name in stored.state_tables and not resumes:
@@ -112,6 +117,7 @@ def transfer_differences(
 
     names = PartNames(stored.features, job.features, {*reset, *left_out, *restarted})
     change = module_change(stored, job, {*reset, *restarted})
+    # The change of a PyTorch module accounts for the variables that it replaces. The others are matched by name.
     unmoved = {name: old for name, old in relabeled.dense.items() if name not in change.replaced}
     left_out += [name for name in unmoved if name not in job.dense]
     restarted |= change.unfit
@@ -160,7 +166,7 @@ def _optimizer_changes(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> dict[str, str]:
     """Describe each copied table and dense variable whose optimizer differs, by name."""
-    optimizers = {}
+    optimizers = {}  # (stored optimizer, job's optimizer) by name
     for name, table in stored.tables.items():
         if name in job.tables:
             optimizers[name] = (table.optimizer, job.tables[name].optimizer)
@@ -201,7 +207,9 @@ def _can_keep_stacked_model(stored: ModelDescription, job: ModelDescription) -> 
     now = job.tables.get(PAIRS)
     if before is None or now is None or before.width != now.width:
         return False
-    return dropped_regressions(stored, job) <= {"floor"}
+    # dropped_regressions() also lists the variable "floor", which is not a stacked regression.
+    dropped = dropped_regressions(stored, job) - {"floor"}
+    return not dropped
 
 
 def _removed_features(stored: ModelDescription, job: ModelDescription) -> set[str]:
@@ -214,7 +222,12 @@ def _removed_features(stored: ModelDescription, job: ModelDescription) -> set[st
 
 
 class TransferFilter(ResetFilter):
-    """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
+    """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start.
+
+    It wraps the filter of an ordinary resume, `_reset_filter`. It also drops stream state, and resets the optimizer state
+    if the optimizer differs. From its base class, it uses only convert_headers() and filter_pieces(), which call the
+    methods below.
+    """
 
     def __init__(
         self,
@@ -230,31 +243,31 @@ class TransferFilter(ResetFilter):
         self._model = specs[0].model
         self._resumes = resumes
         # State tables belong to the old stream, except for those with the original strings of IDs.
-        state = frozenset[str]() if resumes else manifest.description.state_tables
-        self._excluded_tables = state.difference(filter_name_tables(state))
+        stream_tables = frozenset[str]() if resumes else manifest.description.state_tables
+        self._excluded_tables = stream_tables.difference(filter_name_tables(stream_tables))
         job = describe_model(specs)
 
         stored = plan_labels(manifest.description, job, reset).result
         dropped = set(reset)
         # The stacked regressions and their pair counts are either both copied or both dropped.
         if PAIRS in self._excluded_tables:
-            only_removes = dropped <= _removed_features(stored, job)
-            if only_removes and _can_keep_stacked_model(stored, job):
+            resets_only_removed_features = dropped <= _removed_features(stored, job)
+            if resets_only_removed_features and _can_keep_stacked_model(stored, job):
                 self._excluded_tables -= {PAIRS}
-                unused = stored.tables[PAIRS].slots.keys() - job.tables[PAIRS].slots.keys()
-                dropped |= {f"{PAIRS}.{slot}" for slot in unused}
+                unused_slots = stored.tables[PAIRS].slots.keys() - job.tables[PAIRS].slots.keys()
+                dropped |= {f"{PAIRS}.{slot}" for slot in unused_slots}
             else:
                 dropped |= {
                     name for name, old in stored.dense.items() if old.optimizer == REGRESSION
                 }
         self._reset_filter = build_reset_filter(manifest, specs, dropped)
 
-        renewed = transfer_differences(manifest.description, job, reset).new_state
+        new_state = transfer_differences(manifest.description, job, reset).new_state
         # The new optimizer of each table and variable that keeps its weights, but needs new optimizer state.
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
-            self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in renewed}
-            self._optimizers |= {d.name: d.optimizer for d in spec.dense if d.name in renewed}
+            self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in new_state}
+            self._optimizers |= {d.name: d.optimizer for d in spec.dense if d.name in new_state}
 
     def __contains__(self, name: object) -> bool:
         """Return whether a warm start skips this table or dense variable."""
@@ -263,7 +276,9 @@ class TransferFilter(ResetFilter):
     def converted_widths(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         width, state_width = self._reset_filter.converted_widths(table, width, state_width)
         optimizer = self._optimizers.get(table)
-        return width, state_width if optimizer is None else optimizer.state_width(width)
+        if optimizer is not None:
+            state_width = optimizer.state_width(width)
+        return width, state_width
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
         kept = self._reset_filter.convert(table, rows)
@@ -302,4 +317,6 @@ class TransferFilter(ResetFilter):
             return value
         from trilith.ps.optimizers.initial_state import initial_state
 
-        return DenseDelta(value.weights, initial_state(optimizer, value.weights.reshape(1, -1))[0])
+        # initial_state() works on rows, so the variable is passed as a single row.
+        state = initial_state(optimizer, value.weights.reshape(1, -1))
+        return DenseDelta(value.weights, state[0])

@@ -1,6 +1,10 @@
 """The file format of a base snapshot: a prelude, sections of rows, a header and a footer.
 
-  prelude 64 | sections of rows | header | footer | xxh3-128 of prelude, footer, length | length u64 | end
+  file:     prelude | sections of rows | header | footer | trailer
+  prelude:  magic 4 | version u16 | zeros 42 | xxh3-128 of these 48 bytes
+  footer:   msgpack [model, shard, epoch, generation, tables, header length, header checksum]
+  table:    [name, width, state width, sections], in which a section is [end bucket, rows, checksum]
+  trailer:  xxh3-128 of prelude, footer and footer length | footer length u64 | end marker 8
 
 A section holds one table's rows for a contiguous range of buckets, as the raw little-endian arrays fids
 uint64[n], last_seen_s uint32[n], weights float32[n, width] and state float32[n, state_width]. Each is
@@ -78,12 +82,10 @@ class BaseTable:
         """Estimate the rows in the buckets [first_bucket, end_bucket), assuming an even spread."""
         rows = 0.0
         for section in self.sections:
-            shared_buckets = min(end_bucket, section.end_bucket) - max(
-                first_bucket, section.first_bucket
-            )
-            rows += (
-                section.rows * max(0, shared_buckets) / (section.end_bucket - section.first_bucket)
-            )
+            shared_first = max(first_bucket, section.first_bucket)
+            shared_end = min(end_bucket, section.end_bucket)
+            shared_buckets = max(0, shared_end - shared_first)
+            rows += section.rows * shared_buckets / (section.end_bucket - section.first_bucket)
         return rows
 
 
@@ -123,8 +125,7 @@ def section_bytes(rows: int, width: int, state_width: int) -> int:
 def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) -> list[int]:
     """Split a range of hash buckets into sections of a snapshot file, and return each section's end bucket.
 
-    The range, whose size is a power of two, is halved until a section fits SECTION_BYTES or is a single
-    bucket.
+    The range is halved until a section fits SECTION_BYTES or is a single bucket.
 
     rows: The expected row count of each bucket, float64[1024].
     """

@@ -133,11 +133,12 @@ class BaseReader:
             for name, table in self.tables.items()
             if tables is None or name in tables
             for section in table.sections
-            if section.rows and section.first_bucket < end_bucket
-            if section.end_bucket > first_bucket
+            if section.rows
+            if section.first_bucket < end_bucket and first_bucket < section.end_bucket
         ]
 
         largest = max((section.size_bytes for _, section in wanted), default=0)
+        # Section i uses buffer i % 2, so the thread fills one buffer while the caller reads the other.
         buffers = [np.empty(largest, dtype=np.uint8) for _ in wanted[:2]]
         if len(wanted) < 2:
             for name, section in wanted:
@@ -177,6 +178,7 @@ class BaseReader:
         return LoadedSection(table, section, raw, _section_views(raw, section.rows, shape))
 
     def verify(self) -> None:
+        """Read the header and all sections, which verifies their checksums."""
         _ = self.header
         for _ in self.sections():
             pass
@@ -212,10 +214,11 @@ def _section_views(raw: U8, rows: int, shape: BaseTable) -> TableDelta:
     for size, dtype in zip(sizes, ("<u8", "<u4", "<f4", "<f4"), strict=True):
         columns.append(raw[offset : offset + size].view(dtype))
         offset += base_format.padded_size(size)
+    fids, last_seen_s, weights, state = columns
     return TableDelta(
-        fids=columns[0],
-        last_seen_s=columns[1],
-        weights=columns[2].reshape(rows, shape.width),
-        state=columns[3].reshape(rows, shape.state_width),
+        fids=fids,
+        last_seen_s=last_seen_s,
+        weights=weights.reshape(rows, shape.width),
+        state=state.reshape(rows, shape.state_width),
         removed=np.empty(0, dtype=np.uint64),
     )

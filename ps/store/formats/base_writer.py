@@ -35,7 +35,8 @@ class BaseWriter:
     """
 
     def __init__(self, location: Location, shard: int, at: Cursor) -> None:
-        self._footer = Footer("", shard, at)
+        # The footer grows with each section. finish() fills in the model.
+        self._footer = Footer(model="", shard=shard, cursor=at)
         self._stack = ExitStack()
         self._file = self._stack.enter_context(location.writer(base_name(shard, at)))
         self._table = ""
@@ -46,6 +47,7 @@ class BaseWriter:
         try:
             self._write_bytes(base_format.current_file_prefix())
         except BaseException as error:
+            # Python does not call __exit__ if __enter__ fails, so discard the file here.
             if not self._stack.__exit__(type(error), error, error.__traceback__):
                 raise
         return self
@@ -58,6 +60,7 @@ class BaseWriter:
     ) -> bool | None:
         if kind is None and not self._finished:
             error = RuntimeError("the base snapshot writer was closed before finish() was called")
+            # The location's writer discards the file if it exits with an error.
             self._stack.__exit__(RuntimeError, error, None)
             raise error
         return self._stack.__exit__(kind, error, traceback)
@@ -73,12 +76,16 @@ class BaseWriter:
         self._footer.tables[name] = BaseTable(width, state_width)
 
     def write_section(self, end_bucket: int, *pieces: TableDelta) -> None:
-        """Write the current table's next section, with the rows of the hash buckets up to end_bucket."""
+        """Write the current table's next section, with the rows of the hash buckets up to end_bucket.
+
+        The section starts where the previous one ended. Its rows are those of all `pieces`, in order.
+        """
         shape = self._footer.tables[self._table]
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
         rows = sum(piece.fids.size for piece in pieces)
 
+        # A section has four columns: fids, last_seen_s, weights and state. Each is written for all pieces in turn.
         widths = (1, 1, shape.width, shape.state_width)
         sizes = base_format.column_bytes(rows, shape.width, shape.state_width)
         for column, size in enumerate(sizes):

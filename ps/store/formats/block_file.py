@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 # The byte offset of the format version in a block file. All versions keep it at this offset (see ps.block.codec).
 _VERSION_AT = 4
+_VERSION_BYTES = 2
 
 
 def read_block(location: Location, shard: int, at: Cursor) -> Block:
@@ -80,6 +81,7 @@ def read_in_pieces(
 
 @contextmanager
 def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
+    """Raise the codec's errors as errors about the file `name`, which has `size` bytes and is read by `read`."""
     try:
         yield
     except CorruptBlockError as error:
@@ -91,12 +93,14 @@ def _translate_block_errors(name: str, read: Read, size: int) -> Iterator[None]:
             raise CorruptFileError(
                 name, "the file is corrupt: it does not match its checksum"
             ) from error
-        version = int.from_bytes(read(_VERSION_AT, 2), "little")
+        version = int.from_bytes(read(_VERSION_AT, _VERSION_BYTES), "little")
         raise ForeignFileError(name, version, VERSION) from error
 
 
 def _validate_block(block: Block, shard: int, at: Cursor) -> Block:
-    if (block.shard, block.cursor, block.base) != (shard, block_end_version(at), False):
+    """Return the block if it is the incremental update that its file name promises."""
+    # The cursor `at` of a merged block marks it as merged, but the block itself holds the plain version.
+    if block.base or block.shard != shard or block.cursor != block_end_version(at):
         raise CorruptFileError(
             block_name(shard, at),
             "the file does not match its name: it holds "

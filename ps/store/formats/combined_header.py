@@ -31,7 +31,9 @@ def combine_shard_headers(
 ) -> Block:
     """Build the snapshot header of a new shard from the headers of the old shards, for resharding.
 
-    Clocks, owners and the push count are the maximum over all shards, and shard 0 gets the summed counters.
+    The event clock, the time of sealing, each partition's owner generation and the push count are the maximum over all
+    shards. The ingestion time is the minimum. Shard 0 gets the sums of the table counters and of the repeated pushes, and
+    the other shards get none, so that the job's totals stay the same.
     Raises SpecError if a table's admission filters have different configurations.
 
     headers, positions: The snapshot headers of all old shards, and their common stream offsets.
@@ -73,6 +75,7 @@ def combine_shard_headers(
 
 
 def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
+    """Merge one table's admission filters from several shards into one with the size of the largest."""
     if len(filters) == 1:
         return filters[0]
 
@@ -85,8 +88,9 @@ def _merge_shard_filters(filters: Sequence[FilterDelta]) -> FilterDelta:
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
     # A threshold above NARROW_CEILING selects wide cells.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
+    any_slot = 0
     merged = AdmissionFilter(
-        {0: AdmitAfter(occurrences)}, remembered_fids=first.total_lines * KEYS_PER_LINE
+        {any_slot: AdmitAfter(occurrences)}, remembered_fids=first.total_lines * KEYS_PER_LINE
     )
     merged.apply(first, replace=True)
     for other in others:

@@ -25,7 +25,10 @@ _NUMERIC = LabelTarget(column=None, positive_if=None, loss="squared", given=None
 
 
 def with_recovered_labels(description: ModelDescription, worker: bytes) -> ModelDescription:
-    """Return the description with the labels that the rest of its checkpoint shows, if it has none."""
+    """Return the description with the labels that the rest of its checkpoint shows, if it has none.
+
+    worker: The checkpoint's serialized worker state, which includes the metrics.
+    """
     if description.labels is not None:
         return description
 
@@ -46,7 +49,7 @@ def _find_labels(description: ModelDescription, worker: bytes) -> dict[str, Labe
     # A module with raw logits has no label statistics, whatever its number of labels.
     if any(name.startswith("module.") for name in description.dense):
         measured = _labels_in_metrics(worker)
-        if measured is None:
+        if measured is None:  # it may have several labels, so the recipe's one label could be wrong
             return {}
         if measured:
             return measured
@@ -59,6 +62,7 @@ def _find_labels(description: ModelDescription, worker: bytes) -> dict[str, Labe
 
 def _labels_of_scorer(description: ModelDescription) -> dict[str, LabelTarget]:
     """Return the labels of a feed's multi-task scorer, whose logits are inputs of the click regression."""
+    # A variable lists, for each axis, the (name, size) of the inputs along it, if they are known.
     axes = (parts for variable in description.dense.values() for parts in variable.parts if parts)
     inputs = (name for parts in axes for name, _ in parts)
     names = [name.removeprefix(SCORER_LOGIT) for name in inputs if name.startswith(SCORER_LOGIT)]

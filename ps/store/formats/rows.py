@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 BUCKETS = 1024  # as in ps.kernels.routing; a test compares the two
 
+# A bucket is the top 10 bits of an ID's 64-bit hash.
 _BUCKET_SHIFT = np.uint64(54)
+# The constants of MurmurHash3's 64-bit finalizer.
 _SHIFT = np.uint64(33)
 _MULTIPLY_1 = np.uint64(0xFF51AFD7ED558CCD)
 _MULTIPLY_2 = np.uint64(0xC4CEB9FE1A85EC53)
@@ -92,16 +94,17 @@ def merge_newest(changes: Sequence[TableDelta]) -> TableDelta:
     Raises ShapeError if the deltas have different shapes.
     """
     fids = np.concatenate([part for delta in changes for part in (delta.removed, delta.fids)])
-    # The index of each entry in the concatenated rows, or -1 for a removal.
+    # An entry is an index into `fids`. Each delta's removals precede its rows, so its row wins over its removal.
+    # This holds the index of each entry in the concatenated rows, or -1 for a removal.
     row_of_entry = np.full(fids.size, -1, dtype=np.int64)
-    entry = row_count = 0
+    entry = 0
+    row = 0
     for change in changes:
         entry += change.removed.size
-        row_of_entry[entry : entry + change.fids.size] = np.arange(
-            row_count, row_count + change.fids.size
-        )
-        entry += change.fids.size
-        row_count += change.fids.size
+        count = change.fids.size
+        row_of_entry[entry : entry + count] = np.arange(row, row + count)
+        entry += count
+        row += count
 
     # The sort is stable, so the last entry of each ID is its newest.
     order = np.argsort(fids, kind="stable")
@@ -111,13 +114,14 @@ def merge_newest(changes: Sequence[TableDelta]) -> TableDelta:
     newest_entries = order[is_last]
 
     newest_rows = row_of_entry[newest_entries]
-    places = newest_rows[newest_rows >= 0]
+    is_row = newest_rows >= 0
+    places = newest_rows[is_row]
     return TableDelta(
-        fids=fids[newest_entries[newest_rows >= 0]],
+        fids=fids[newest_entries[is_row]],
         last_seen_s=np.concatenate([delta.last_seen_s for delta in changes])[places],
         weights=np.concatenate([delta.weights for delta in changes])[places],
         state=np.concatenate([delta.state for delta in changes])[places],
-        removed=fids[newest_entries[newest_rows < 0]],
+        removed=fids[newest_entries[~is_row]],
     )
 
 
@@ -141,5 +145,6 @@ def bucket_ranges(shards: int) -> list[BucketRange]:
         raise SpecError(
             f"cannot divide {BUCKETS:,} hash buckets among {shards} shards; use 1 to {BUCKETS:,} shards"
         )
+    # Shard k starts at bucket k * BUCKETS / shards, rounded up.
     edges = [-(-shard * BUCKETS // shards) for shard in range(shards + 1)]
     return [BucketRange(first, end) for first, end in pairwise(edges)]

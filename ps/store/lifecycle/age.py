@@ -74,6 +74,7 @@ class CheckpointAges:
         """Return the checkpoints' ages in seconds. limit_s is the retention policy's age limit."""
         now_s = self._clock.monotonic_s()
         ages_s: dict[Cursor, float] = {}
+        # These describe the previous checkpoint of the loop. An older checkpoint has at least its age.
         newer: Manifest | None = None
         age_s = 0.0
 
@@ -85,6 +86,7 @@ class CheckpointAges:
                 # This is the newest checkpoint of an earlier run, so it is older than this process.
                 age_s = max(age_s, now_s - self._began_s)
             else:
+                # A gap that is negative or above the limit may be a jump of the clock, so it counts as 0.
                 gap_s = (newer.created_us - manifest.created_us) / _MICROSECONDS
                 age_s += gap_s if 0 < gap_s <= limit_s else 0.0
             ages_s[manifest.at] = age_s

@@ -1,4 +1,9 @@
-"""Compact and prune a checkpoint store in the background, one operation at a time."""
+"""Compact and prune a checkpoint store in the background, one operation at a time.
+
+There are three operations. *Counting* lists the store to measure its size. *Compaction* shortens each shard's chain, either
+by writing a new base snapshot or by merging runs of blocks. It is due if a chain has too many blocks, or *for size*, if
+the blocks have too many bytes. *Pruning* deletes the checkpoints and files that the retention policy does not keep.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,7 @@ class StoreUsage:
         self._checkpoints: set[Cursor] = set()
         # The approximate size of the store's files. New manifests are included only after recount() runs.
         self.bytes = 0
-        # Checkpoints added since the last count began. Its listing may or may not include them.
+        # The sizes of the checkpoints added since the last count began. Its listing may or may not include them.
         self._added_since: dict[Cursor, int] = {}
         # Bytes of blocks that the last count found before their checkpoint was added.
         self._counted_early: dict[Cursor, int] = {}
@@ -78,7 +83,7 @@ class StoreUsage:
 
         files = location.list()
         checkpoints: set[Cursor] = set()
-        listed_bytes: Counter[Cursor] = Counter()
+        listed_bytes: Counter[Cursor] = Counter()  # by the version in the file names
         for info in files:
             at = parse_cursor(info.name)
             if at is not None:
@@ -90,7 +95,8 @@ class StoreUsage:
             # These checkpoints were committed during the listing, which missed their manifests.
             late = {at: size for at, size in self._added_since.items() if at not in checkpoints}
             self._checkpoints = checkpoints | late.keys()
-            # A checkpoint's blocks appear before its manifest.
+            # A checkpoint's blocks appear before its manifest. The listing may therefore include some bytes of a late
+            # checkpoint, or of one that add() will report later. Neither may be counted twice.
             unlisted_bytes = sum(max(size - listed_bytes[at], 0) for at, size in late.items())
             self._counted_early = {
                 at: size for at, size in listed_bytes.items() if at not in self._checkpoints
@@ -151,8 +157,12 @@ class Maintenance:
 
     Failures are retried with exponential backoff, and each kind is logged once.
 
-    stored: The store's checkpoint count and size. compacting: Whether a compaction is running.
-    restored: A checkpoint to keep until the next is written. writing_since: This process's first lease token.
+    stored: The store's checkpoint count and size.
+    compacting: Whether a compaction is running.
+
+    The committing thread calls record(), which takes neither of the locks below, so that it never waits for an operation.
+    The counters that it shares with the operations only decide when one is due and how to compact, and never what is
+    deleted.
 
     `_lock` is held during each operation. `_pins_lock` makes pinning and the choice of checkpoints to delete atomic: a
     checkpoint is either pinned first and kept, or listed in `_deleting` first, and then cannot be pinned.
@@ -172,6 +182,8 @@ class Maintenance:
     ) -> None:
         """Create the background thread without starting it. `run_tasks` runs large compactions.
 
+        restored: A checkpoint to keep until the next is written.
+        writing_since: This process's first fencing token.
         on_kept: Called at the start and after each pruning with the kept checkpoints' lowest stream offsets.
         """
         self._location = location
@@ -191,12 +203,14 @@ class Maintenance:
         self._lock = threading.Lock()
 
         self._pins_lock = threading.Lock()
+        # Each pin is a function that returns checkpoints to keep.
         self._pins: list[Callable[[], Iterable[Cursor | None]]] = []
         self._deleting: tuple[Cursor, ...] = ()
 
         # The last checkpoint that this run has committed, or None before its first.
         self._last_manifest: Manifest | None = None
         self._checkpoints_since_prune = 0
+        # The sizes of the blocks and of the base snapshots in the current chains, summed over all shards.
         self._bytes_since_base = 0
         self._base_bytes = 0
 
@@ -206,7 +220,7 @@ class Maintenance:
         self._failures_in_a_row = 0
 
         self.compacting = False
-        self._is_abandoned = False
+        self._is_compaction_suspended = False
         self._compacts_for_size = True
         self.stored = StoreUsage()
         self._thread = threading.Thread(target=self._maintenance_loop, name="compact", daemon=True)
@@ -290,14 +304,15 @@ class Maintenance:
     @contextmanager
     def suspend_compaction(self) -> Iterator[None]:
         """Cancel a running compaction, and start none within the context. Only one thread may use this."""
-        self._is_abandoned = True
+        self._is_compaction_suspended = True
         try:
             yield
         finally:
-            self._is_abandoned = False
+            self._is_compaction_suspended = False
 
     def _raise_if_abandoned(self, _written_bytes: int) -> None:
-        if self._is_abandoned:
+        """Cancel the running compaction if it is suspended. Its tasks call this as they report progress."""
+        if self._is_compaction_suspended:
             raise _AbandonedError
 
     def compact_now(self) -> None:
@@ -313,7 +328,10 @@ class Maintenance:
             return self._prune(self._catalog)
 
     def prepare_to_stop(self) -> None:
-        """Leave compaction for size to the next run, unless no checkpoint of this run could start it."""
+        """Start no more compactions for size, because they would delay the exit.
+
+        A run that has not yet committed a checkpoint is exempt, or else a series of such runs would never compact.
+        """
         self._compacts_for_size = self._last_manifest is None
 
     def close(self, timeout_s: float) -> None:
@@ -337,8 +355,9 @@ class Maintenance:
         """Return whether the blocks hold so many new rows that a new base snapshot would save little."""
         if self._last_manifest is None:
             return False
-        most_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
-        return self._base_bytes + self._bytes_since_base < most_bytes
+        # A new base snapshot would have about `rows_bytes`. It must save at least `share` of that size.
+        worthwhile_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
+        return self._base_bytes + self._bytes_since_base < worthwhile_bytes
 
     def _has_enough_update_bytes(self) -> bool:
         share_bytes = self._policy.compact_after.share * self._base_bytes
@@ -363,6 +382,7 @@ class Maintenance:
             try:
                 self._run_due_operations()
             except FencedError as error:
+                # Another process has taken over the store, so nothing is retried.
                 self._errors["upkeep"] = str(error)
                 return
 
@@ -374,7 +394,7 @@ class Maintenance:
             return
 
         compacted = False
-        if self._is_compaction_due() and not self._is_abandoned:
+        if self._is_compaction_due() and not self._is_compaction_suspended:
             compacted = self._try_operation("compaction", self._compact)
         else:
             self._errors.pop("compaction", None)
@@ -423,7 +443,7 @@ class Maintenance:
     def _measure_store(self) -> list[_ChainSizes]:
         """List the store. Return each shard's chain with the sizes of its base snapshot and its blocks."""
         chains = self._writer.chains
-        before = self._bytes_since_base
+        assumed_block_bytes = self._bytes_since_base
         sizes = self.stored.recount(self._location)
         measured = [
             _ChainSizes(
@@ -435,8 +455,9 @@ class Maintenance:
         ]
 
         self._base_bytes = sum(shard.base_bytes for shard in measured)
+        listed_block_bytes = sum(sum(shard.block_bytes) for shard in measured)
         # Add the difference, so that checkpoints that were recorded during the listing still count.
-        self._bytes_since_base += sum(sum(shard.block_bytes) for shard in measured) - before
+        self._bytes_since_base += listed_block_bytes - assumed_block_bytes
         return measured
 
     def _compact(self, *, may_merge: bool = True) -> None:

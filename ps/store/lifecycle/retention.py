@@ -2,6 +2,7 @@
 
 A file is *reachable* if a kept checkpoint lists it. `order` always lists checkpoints newest first, and a *rank* is an
 index into it. The *history* is a set of older checkpoints at growing intervals, which are kept for rollbacks.
+A *snapshot* is a named checkpoint, and its file holds a copy of the manifest.
 """
 
 from __future__ import annotations
@@ -85,14 +86,17 @@ def plan_pruning(
     ages: Checkpoint ages as the running job measured them. If None, use timestamps unless the clock changed.
     pinned: Further checkpoints to keep, such as the one that a job was restored from.
     chains: The running job's current files, which are kept even if no checkpoint references them.
-    writing_since: The running job's first fencing token, by default the newest. unfinished: Temporary files.
+    writing_since: The running job's first fencing token, by default the newest.
+    unfinished: The names of the temporary files that this process is not writing.
     """
     _reject_foreign_files(inventory)
     newest = inventory.newest_manifest
     if newest is None:
         return PrunePlan()
 
-    pinned = {*inventory.pins.values(), *inventory.manifests.keys() & set(pinned)}
+    snapshot_checkpoints = set(inventory.pins.values())
+    existing_pins = inventory.manifests.keys() & set(pinned)
+    pinned = snapshot_checkpoints | existing_pins
     order = [inventory.manifests[at] for at in newest_first(inventory.manifests)]
     if ages is not None:
         ages.drop_missing(order)
@@ -146,6 +150,7 @@ def prune(
     deleted, or would be with dry_run. Raises the errors of plan_pruning(), and StoreUnavailableError.
 
     unused: Given the checkpoints that the plan drops, returns those that no operation is using.
+    The other arguments are those of plan_pruning().
     """
     location = catalog.location
     unfinished = location.list_unfinished()
@@ -204,8 +209,12 @@ def _unused_offset_files(location: Location, inventory: Inventory) -> list[str]:
         for manifest in inventory.manifests.values()
         for name in retired_offset_files(manifest.positions)
     }
-    names = {info.name for info in location.list(RETIRED)} if used else set()
-    return sorted(name for name in names - used if name < max(used))
+    if not used:
+        return []
+    # A name holds a zero-padded fencing token, so names sort from oldest to newest.
+    newest_used = max(used)
+    unused = {info.name for info in location.list(RETIRED)} - used
+    return sorted(name for name in unused if name < newest_used)
 
 
 def _total_bytes(names: Sequence[str], location: Location, unfinished: Sequence[FileInfo]) -> int:
@@ -217,6 +226,7 @@ def _total_bytes(names: Sequence[str], location: Location, unfinished: Sequence[
 
 
 def _reject_foreign_files(inventory: Inventory) -> None:
+    """Raise if a checkpoint has another format version or a snapshot is corrupt, because its needs are unknown."""
     if inventory.foreign:
         name = min(inventory.foreign)
         raise StoreError(
@@ -242,7 +252,7 @@ def _certainly_expired(
 
 
 def _possibly_expired(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
-    """Return the checkpoints whose timestamps are older than the limit or in the future."""
+    """Return the checkpoints, except the newest, whose timestamps are older than the limit or in the future."""
     if limit_s is None:
         return set()
     limit_us = limit_s * _MICROSECONDS
@@ -254,7 +264,11 @@ def _possibly_expired(order: Sequence[Manifest], limit_s: float | None, now_us: 
 def _select_retained(
     inventory: Inventory, limits: KeepSection, too_old: set[Cursor], pinned: set[Cursor]
 ) -> tuple[set[Cursor], ReachableFiles]:
-    """Return the checkpoints to keep and the files that they need."""
+    """Return the checkpoints to keep and the files that they need.
+
+    The newest and the pinned checkpoints are always kept. The recent ones and the history follow, newest first, until one
+    exceeds the byte limit.
+    """
     reachable = ReachableFiles(inventory)
     kept: set[Cursor] = set()
 
@@ -284,13 +298,17 @@ def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) ->
     """Thin out checkpoints, given newest first, so that no gap is longer than the age of its newer end.
 
     Ages are sums of gaps. Downtime or a clock jump counts as one longest gap, so it cannot expire the history.
+    No gap grows beyond that longest gap either. Of the ages 0 to 8 in a long history, 1, 2, 4 and 8 are returned.
+
+    The result includes the newest checkpoint only if there is no other, because callers keep it anyway.
     """
     if history_s is None:
         return set()
     history_us = history_s * _MICROSECONDS
     longest_us = int(history_us * _LONGEST_GAP)
     gaps_us = (newer.created_us - older.created_us for newer, older in pairwise(order))
-    ages_us = [0, *accumulate(min(max(gap_us, 0), longest_us) for gap_us in gaps_us)]
+    clamped_gaps_us = (min(max(gap_us, 0), longest_us) for gap_us in gaps_us)
+    ages_us = [0, *accumulate(clamped_gaps_us)]
 
     # Start with the first checkpoint beyond the history, or else with the oldest, and move toward the newest.
     within_history = sum(age_us < history_us for age_us in ages_us)
@@ -336,6 +354,7 @@ def _unreachable_files(
 
 
 def _old_damaged_checkpoints(inventory: Inventory, kept: set[Cursor]) -> list[Cursor]:
+    """Return the checkpoints with a damaged manifest that are older than all kept ones."""
     oldest = min(map(age_sort_key, kept))
     damaged = (at for at in inventory.manifest_files if manifest_name(at) in inventory.faults)
     return [at for at in damaged if age_sort_key(at) < oldest]

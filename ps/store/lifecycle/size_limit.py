@@ -1,4 +1,8 @@
-"""Thin out checkpoints until the store fits into a multiple of the model's size (docs/design/checkpoints.md#retention)."""
+"""Thin out checkpoints until the store fits into a multiple of the model's size (docs/design/checkpoints.md#retention).
+
+`order` always lists checkpoints newest first. The *history* is a set of older checkpoints at growing intervals, which are
+kept for rollbacks. Checkpoints share files, so the size of a set of them is that of the files that any of them needs.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,11 @@ def fit_to_size_limit(
 ) -> set[Cursor]:
     """Return the checkpoints of `kept` that fit: first a history, and then the latest ones.
 
-    pinned: Checkpoints that stay, in addition to the limit. history_of: Thins out checkpoints, newest first.
+    The newest checkpoint always stays.
+
+    pinned: Checkpoints that always stay, and whose files do not count toward the limit.
+    copies: The limit, as a multiple of the model's size.
+    history_of: Chooses the history from checkpoints, which are given newest first.
     """
     order = [inventory.manifests[at] for at in newest_first(kept)]
     limit_bytes = max((copies - _GROWTH_COPIES) * _model_bytes(inventory, order), LEAST_BYTES)
@@ -51,6 +59,7 @@ def fit_to_size_limit(
     if reachable_files(inventory, kept).bytes <= most_bytes:
         return kept
 
+    # Thin out the history further until it fits.
     history = newest_first(history_of(_drop_longer_chains(order)) - required)
     files = reachable_files(inventory, [*required, *history])
     while history and files.bytes > most_bytes:
@@ -108,8 +117,14 @@ def _drop_longer_chains(order: Sequence[Manifest]) -> list[Manifest]:
 
 def _most_redundant_index(ages_us: Sequence[int]) -> int:
     """Return the index of the age whose neighbors are closest in ratio. The oldest is chosen last."""
-    # Entry i compares the ages i + 1 and i - 1. The ages [1, 2, 3, 12] give the ratios [2, 3, 6], and the oldest has
-    # none. The first age has the newest checkpoint as its neighbor, whose age of 0 counts as 1.
-    newer_us = [0, *ages_us]
-    ratios = [older / max(newer, 1) for newer, older in zip(newer_us, ages_us[1:], strict=False)]
-    return ratios.index(min(ratios)) if ratios else 0
+    if len(ages_us) < 2:
+        return 0
+    # The ages ascend. The ages [1, 2, 3, 12] give the ratios [2/1, 3/1, 12/2], and the oldest has none. The first age has
+    # the newest checkpoint as its newer neighbor, whose age of 0 counts as 1.
+    newer_neighbors_us = [0, *ages_us[:-2]]
+    older_neighbors_us = ages_us[1:]
+    ratios = [
+        older_us / max(newer_us, 1)
+        for newer_us, older_us in zip(newer_neighbors_us, older_neighbors_us, strict=True)
+    ]
+    return ratios.index(min(ratios))

@@ -68,22 +68,30 @@ def group_blocks_to_merge(
 ) -> list[list[Cursor]]:
     """Split a chain's blocks, of these sizes, into runs of one leader and at most `most_bytes`.
 
-    A merged block joins a run only if it grows by half, so a byte is rewritten a logarithmic number of
-    times. The last block stays alone, and a merged block ends no run, because its name is taken.
+    The runs, and the blocks in each, are returned oldest first. Three more rules apply:
+
+    - The chain's last block stays alone.
+    - A merged block joins a run only if the run's newer blocks have at least half of its size. It then grows by half, so
+      a byte is rewritten a logarithmic number of times.
+    - A merged block is never the newest of several in a run, because the result would get that block's file name.
     """
-    # The runs are built from the newest block backward.
+    # The runs are built from the newest block backward, so both levels are newest first here.
     runs: list[list[Cursor]] = []
     run_bytes = 0
-    for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
+
+    def can_join_current_run(at: Cursor, size: int) -> bool:
+        if len(runs) <= 1:  # runs[0] is reserved for the chain's last block
+            return False
         version = block_end_version(at)
+        newest_of_run = runs[-1][0]
+        # This is also false if the newest is a merged block, because its generation is negative.
+        has_same_leader = version.generation == newest_of_run.generation
         is_merged = at != version
         is_worth_rewriting = not is_merged or size <= 2 * run_bytes
-        fits = run_bytes + size <= most_bytes
-        # A merged block's cursor equals no leader's generation, so no block joins a run that it would end.
-        # runs[0] holds only the last block, and runs[-1][0] is the newest block of the run that is being built.
-        is_run_open = len(runs) > 1 and version.generation == runs[-1][0].generation
+        return has_same_leader and is_worth_rewriting and run_bytes + size <= most_bytes
 
-        if not (is_run_open and fits and is_worth_rewriting):
+    for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
+        if not can_join_current_run(at, size):
             runs.append([])
             run_bytes = 0
         runs[-1].append(at)
@@ -98,16 +106,24 @@ def merge_runs(
     blocks: list[Cursor] = []
     for run in runs:
         at = merged_block_cursor(run[-1])
-        is_merged = len(run) > 1
-        if is_merged:
-            block = merge_blocks([read_block(location, shard, cursor) for cursor in run])
-            try:  # an earlier writer may have used the name, possibly for another run
-                is_merged = read_block(location, shard, at).previous_cursor == block.previous_cursor
-            except FileMissingError:
-                location.write(block_name(shard, at), iter_encoded_chunks(block))
-        # If the existing file covers another run, the chain keeps the unmerged blocks.
-        blocks += [at] if is_merged else run
+        if len(run) > 1 and _write_merged_block(location, shard, run, at):
+            blocks.append(at)
+        else:
+            blocks += run
     return tuple(blocks)
+
+
+def _write_merged_block(location: Location, shard: int, run: Sequence[Cursor], at: Cursor) -> bool:
+    """Merge a run into the block file `at`, unless that exists. Return whether the file now covers this run.
+
+    An earlier writer may have used the name for a run that ends at the same version, but starts at another.
+    """
+    merged = merge_blocks([read_block(location, shard, cursor) for cursor in run])
+    try:
+        return read_block(location, shard, at).previous_cursor == merged.previous_cursor
+    except FileMissingError:
+        location.write(block_name(shard, at), iter_encoded_chunks(merged))
+        return True
 
 
 def _single_source_header(sources: Sequence[RebaseSource]) -> Block:

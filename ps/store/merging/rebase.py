@@ -5,16 +5,16 @@ section of the old snapshots in turn. A section that grows too large is split by
 do not fit in memory, the blocks are read in several passes, but the snapshot is still written once,
 sequentially.
 
-A *section* holds one table's rows for a range of buckets. A `_Piece` is the plan for one new section, and a *window* is
-the list of those that one pass writes. If there are several passes, the first scan collects only the changed IDs, in
-change sets of width 0, to size the windows.
+A *section* holds one table's rows for a range of buckets. A *source* is an old shard, and a *window* is the list of new
+sections that one pass writes. A *piece* is a part of a block's rows that is read at once. If there are several passes, the
+first scan collects only the changed IDs, in change sets of width 0, to size the windows.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import groupby
-from typing import TYPE_CHECKING
+from itertools import groupby, pairwise
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -54,9 +54,11 @@ class Overlay:
 
     def __init__(self, changes: ChangeSet) -> None:
         self._changes = changes
-        # The changes of bucket b are the entries _order[_starts[b] : _starts[b + 1]]. The arrays after that are scratch
-        # space.
+        # The changes of bucket b are the entries _order[_starts[b] : _starts[b + 1]].
         self._order, self._starts = changes.group_by_bucket()
+
+        # These are scratch space for the kernels, and grow on demand. `_new` receives the rows to append. `_matched`
+        # receives pairs of an old row and its change, and `_index` is a hash table of the changes.
         self._new = empty_delta(changes.width, changes.state_width)
         self._matched = np.empty((2, 1), dtype=np.int64)
         self._index = allocate_hash_index(_SLOTS_PER_ENTRY)
@@ -77,9 +79,10 @@ class Overlay:
         if n > self._matched.shape[1]:
             self._matched = np.empty((2, n), dtype=np.int64)
             self._index = allocate_hash_index(_SLOTS_PER_ENTRY * n)
-        index = allocate_hash_index(_SLOTS_PER_ENTRY * n, self._index)
+        index = allocate_hash_index(_SLOTS_PER_ENTRY * n, memory=self._index)
 
         changes = self._changes
+        # Both kernels take these arguments, in this order.
         entries = (
             changes.fids,
             changes.kinds,
@@ -92,6 +95,7 @@ class Overlay:
             changes.width,
             changes.state_width,
         )
+        # The first kernel marks the changes that replace an old row, and the second gathers the unmarked rows.
         kept = merge.overlay_changes(
             index, self._matched[0], self._matched[1], *entries, *_flat_arrays(rows)
         )
@@ -121,8 +125,16 @@ class RebaseSource:
     changes: dict[str, ChangeSet] = field(default_factory=dict)
 
 
+class _OldSection(NamedTuple):
+    """The bucket range and the row count of a section of an old snapshot."""
+
+    first_bucket: int
+    end_bucket: int
+    rows: int
+
+
 @dataclass(frozen=True, slots=True)
-class _Piece:
+class _NewSection:
     """A range of hash buckets to write to the new snapshot, and where to read it in the old snapshot.
 
     source: The index of the old shard.
@@ -158,24 +170,25 @@ def write_merged_snapshot(
     """Merge the old shards' checkpoint files into one full snapshot at version `at`, and return its size.
 
     sources: The old shards, ordered by hash bucket.
-    header: Builds the new header from the sources' headers. reset_filter: Selects the rows to drop.
+    header: Builds the new header from the sources' headers.
+    reset_filter: Converts the rows, and selects those to drop.
     memory_bytes: The memory for changed rows, not counting a piece of a block and two snapshot sections.
     on_section: Called with the bytes written so far.
     Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
     fits_in_memory = sum(source.chain.block_bytes() for source in sources) <= memory_bytes
     shapes = _scan_blocks(sources, reset_filter, keep_rows=fits_in_memory)
-    pieces = list(_plan_sections(sources, shapes))
-    windows = [pieces] if fits_in_memory else _group_by_memory_budget(pieces, shapes, memory_bytes)
+    planned = list(_plan_sections(sources, shapes))
+    windows = (
+        [planned] if fits_in_memory else _group_by_memory_budget(planned, shapes, memory_bytes)
+    )
 
     with BaseWriter(location, shard, at) as writer:
         current_table = ""
         for window in windows:
             if not fits_in_memory:
                 _load_changed_rows(sources, shapes, window, reset_filter)
-            for (table, number), group in groupby(
-                window, lambda piece: (piece.table, piece.source)
-            ):
+            for (table, number), group in groupby(window, _table_and_source):
                 if table != current_table:
                     writer.begin_table(table, *shapes[table])
                     current_table = table
@@ -189,6 +202,10 @@ def write_merged_snapshot(
                     on_section,
                 )
         return writer.finish(header(sources))
+
+
+def _table_and_source(section: _NewSection) -> tuple[str, int]:
+    return section.table, section.source
 
 
 def _scan_blocks(
@@ -230,73 +247,94 @@ def _record_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
         )
 
 
-def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
+def _plan_sections(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_NewSection]:
     """Yield the sections of the new snapshot, ordered by table name and then by hash bucket."""
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
-            base = source.chain.base
-            # For each bucket, the number of changed IDs in all earlier buckets.
-            changes_before = np.zeros(BUCKETS + 1, dtype=np.int64)
-            if table in source.changes:
-                changes_before = source.changes[table].group_by_bucket()[1]
-            # Each entry is (first bucket, end bucket, rows). A table without a base snapshot counts as one empty
-            # section.
-            old_sections = [(0, BUCKETS, 0)]
-            if base is not None and table in base.tables:
-                old_sections = [
-                    (section.first_bucket, section.end_bucket, section.rows)
-                    for section in base.tables[table].sections
-                ]
+            yield from _plan_source_sections(source, number, table, shape)
 
-            for old_first, old_end, rows in old_sections:
-                first = max(old_first, source.first_bucket)
-                end = min(old_end, source.end_bucket)
-                if first >= end:
-                    continue
 
-                expected_rows = np.diff(changes_before).astype(np.float64)
-                # Within a section hashing spreads rows evenly over the buckets.
-                expected_rows += rows / (old_end - old_first)
-                ends = section_ends(expected_rows, row_bytes(*shape), first, end)
-                is_whole = (first, ends[0]) == (old_first, old_end)
-                for begin, piece_end in zip([first, *ends], ends, strict=False):
-                    changed = int(changes_before[piece_end] - changes_before[begin])
-                    yield _Piece(table, number, old_first, is_whole, begin, piece_end, changed)
+def _plan_source_sections(
+    source: RebaseSource, number: int, table: str, shape: tuple[int, int]
+) -> Iterator[_NewSection]:
+    """Yield the new sections for one table of the source `number`. Old sections may be split, but are never joined."""
+    # For each bucket, the number of changed IDs in all earlier buckets.
+    changes_before = np.zeros(BUCKETS + 1, dtype=np.int64)
+    if table in source.changes:
+        _, changes_before = source.changes[table].group_by_bucket()
+
+    for old in _old_sections(source, table):
+        first = max(old.first_bucket, source.first_bucket)
+        end = min(old.end_bucket, source.end_bucket)
+        if first >= end:
+            continue
+
+        # Every change counts as a new row. Within a section, hashing spreads the old rows evenly over the buckets.
+        expected_rows = np.diff(changes_before).astype(np.float64)
+        expected_rows += old.rows / (old.end_bucket - old.first_bucket)
+        ends = section_ends(expected_rows, row_bytes(*shape), first, end)
+        is_whole = first == old.first_bucket and ends[0] == old.end_bucket
+
+        for new_first, new_end in pairwise([first, *ends]):
+            yield _NewSection(
+                table=table,
+                source=number,
+                old_first=old.first_bucket,
+                is_whole=is_whole,
+                first_bucket=new_first,
+                end_bucket=new_end,
+                changed=int(changes_before[new_end] - changes_before[new_first]),
+            )
+
+
+def _old_sections(source: RebaseSource, table: str) -> list[_OldSection]:
+    """Return a table's sections in the old snapshot. A table that is in no snapshot counts as one empty section."""
+    base = source.chain.base
+    if base is None or table not in base.tables:
+        return [_OldSection(first_bucket=0, end_bucket=BUCKETS, rows=0)]
+    return [
+        _OldSection(section.first_bucket, section.end_bucket, section.rows)
+        for section in base.tables[table].sections
+    ]
 
 
 def _group_by_memory_budget(
-    pieces: list[_Piece], shapes: Shapes, memory_bytes: int
-) -> Iterator[list[_Piece]]:
-    """Split the snapshot's sections into consecutive groups whose changed rows fit in memory_bytes."""
-    window: list[_Piece] = []
-    used = 0
-    for piece in pieces:
-        needed = piece.changed * changed_row_bytes(*shapes[piece.table])
-        if window and used + needed > memory_bytes:
+    planned: list[_NewSection], shapes: Shapes, memory_bytes: int
+) -> Iterator[list[_NewSection]]:
+    """Split the snapshot's sections into windows whose changed rows fit in memory_bytes, or that have one section."""
+    window: list[_NewSection] = []
+    used_bytes = 0
+    for section in planned:
+        needed_bytes = section.changed * changed_row_bytes(*shapes[section.table])
+        if window and used_bytes + needed_bytes > memory_bytes:
             yield window
             window = []
-            used = 0
-        window.append(piece)
-        used += needed
+            used_bytes = 0
+        window.append(section)
+        used_bytes += needed_bytes
     if window:
         yield window
 
 
 def _load_changed_rows(
-    sources: Sequence[RebaseSource], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
+    sources: Sequence[RebaseSource],
+    shapes: Shapes,
+    window: list[_NewSection],
+    reset_filter: ResetFilter,
 ) -> None:
-    """Load from the update files the changed rows for the snapshot sections in `window`."""
+    """Replace the sources' changes with the changed rows for the sections in `window`, by reading the blocks again."""
     for source in sources:
         source.changes = {}
-    for (table, number), group in groupby(window, lambda piece: (piece.table, piece.source)):
-        run = list(group)
+    for (table, number), group in groupby(window, _table_and_source):
+        sections = list(group)
+        changed = sum(section.changed for section in sections)
         # A set makes room for a whole piece of a block before it selects its own buckets.
-        expected = sum(piece.changed for piece in run) + PIECE_BYTES // row_bytes(*shapes[table])
+        piece_rows = PIECE_BYTES // row_bytes(*shapes[table]) + 1
         sources[number].changes[table] = ChangeSet(
-            *shapes[table], run[0].first_bucket, run[-1].end_bucket, expected + 1
+            *shapes[table], sections[0].first_bucket, sections[-1].end_bucket, changed + piece_rows
         )
 
-    if not any(piece.changed for piece in window):
+    if not any(section.changed for section in window):
         return
     for source in sources:
         if source.changes:
@@ -311,48 +349,47 @@ def _write_sections(
     source: RebaseSource,
     table: str,
     shape: tuple[int, int],
-    pieces: list[_Piece],
+    planned: list[_NewSection],
     reset_filter: ResetFilter,
     on_section: Callable[[int], None],
 ) -> None:
     """Write consecutive sections of one table, applying the changes to the old snapshot's rows."""
-    first = pieces[0].first_bucket
-    end = pieces[-1].end_bucket
+    first = planned[0].first_bucket
+    end = planned[-1].end_bucket
     overlay = Overlay(source.changes.get(table) or ChangeSet(*shape, first, end))
     base = source.chain.base
     old_sections = iter(() if base is None else base.sections(first, end, {table}))
-    next_section = next(old_sections, None)
+    next_old = next(old_sections, None)
 
-    for old_first, group in groupby(pieces, lambda piece: piece.old_first):
+    # Each group has the new sections that come from one old section, `old`, which is None if it has no rows.
+    for old_first, group in groupby(planned, lambda new: new.old_first):
         # The reader skips empty sections, so the next one that it has loaded may belong to a later group.
-        section = None
-        if next_section is not None and next_section.section.first_bucket == old_first:
-            section = next_section
-        old_rows = (
-            empty_delta(*shape) if section is None else reset_filter.convert(table, section.rows)
-        )
+        old = None
+        if next_old is not None and next_old.section.first_bucket == old_first:
+            old = next_old
+        old_rows = empty_delta(*shape) if old is None else reset_filter.convert(table, old.rows)
 
-        by_bucket = None
-        for piece in group:
+        by_bucket = None  # computed only if the old section is split
+        for new in group:
             # The raw bytes can be copied if no row has changed. convert() returns its argument if it has nothing to
             # convert.
-            can_copy = piece.is_whole and not overlay.count_changed(piece.buckets)
-            if can_copy and section is not None and old_rows is section.rows:
-                writer.copy_section(piece.end_bucket, section)
-            elif section is None or piece.is_whole:
-                writer.write_section(piece.end_bucket, *overlay.apply_to(old_rows, piece.buckets))
+            is_unchanged = new.is_whole and not overlay.count_changed(new.buckets)
+            if is_unchanged and old is not None and old_rows is old.rows:
+                writer.copy_section(new.end_bucket, old)
+            elif old is None or new.is_whole:
+                writer.write_section(new.end_bucket, *overlay.apply_to(old_rows, new.buckets))
             else:
-                # The old section is split, so select this piece's rows.
+                # The old section is split, so select the new section's rows.
                 by_bucket = by_bucket or _sort_by_bucket(old_rows)
                 order, starts = by_bucket
-                places = order[starts[piece.first_bucket] : starts[piece.end_bucket]]
-                part = select_rows(old_rows, places, places[:0])
-                writer.write_section(piece.end_bucket, *overlay.apply_to(part, piece.buckets))
+                places = order[starts[new.first_bucket] : starts[new.end_bucket]]
+                part = select_rows(old_rows, places, removed=places[:0])
+                writer.write_section(new.end_bucket, *overlay.apply_to(part, new.buckets))
             on_section(writer.written_bytes)
 
         # Advance only now, because the reader then reuses this section's buffer.
-        if section is not None:
-            next_section = next(old_sections, None)
+        if old is not None:
+            next_old = next(old_sections, None)
 
 
 def _sort_by_bucket(rows: TableDelta) -> tuple[I64, I64]:

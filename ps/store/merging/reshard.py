@@ -44,7 +44,8 @@ def reshard_bases(
     errors of compact(), or SpecError if the old shards are empty or at different stream offsets.
 
     at: The model version of the new snapshots. No existing file may use it.
-    reset_filter: Converts the copied data. source: The manifest's store, if it is not `location`.
+    reset_filter: Converts the copied data.
+    source: The manifest's store, if it is not `location`.
     on_progress: Called with the bytes written so far and the estimated total.
     run_tasks: Runs one task per old shard, and then one per new shard.
     """
@@ -58,8 +59,11 @@ def reshard_bases(
         for chain in manifest.shards
     ]
     summaries = run_tasks(location, reads)
-    # If two shards disagree about the model of a generation, the task that reads the later one raises.
-    models = dict(pair for summary in reversed(summaries) for pair in summary.models.items())
+    # If two shards disagree about the model of a generation, the first shard wins here. The task that later reads the
+    # other shard then raises.
+    models: dict[int, str] = {}
+    for summary in reversed(summaries):
+        models |= summary.models
     # The result has one header per old shard, in order. `shards` only decides how dense variables are sliced.
     headers = reset_filter.convert_headers(
         [summary.header for summary in summaries], manifest, shards
@@ -115,7 +119,7 @@ def _read_shard_summary(
 
 
 def _inherited_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
-    """Return the hash buckets that a new shard takes over from each old shard when resharding."""
+    """Return the hash buckets that a new shard takes over from each old shard, by the old shard's number."""
     new = bucket_ranges(shards)[shard]
     return {
         number: BucketRange(max(new.first, old.first), min(new.end, old.end))
@@ -126,12 +130,13 @@ def _inherited_buckets(shard: int, shards: int, old_shards: int) -> dict[int, Bu
 
 def _resharded_header(
     headers: Sequence[Block],
-    sources: Iterable[int],
+    inherited_shards: Iterable[int],
     shard: int,
     shards: int,
     at: Cursor,
     positions: Positions,
 ) -> Block:
+    """Return a new shard's header. `inherited_shards` are the old shards from which it takes buckets."""
     shard_map = even_shard_map(shards)
     return combine_shard_headers(
         headers,
@@ -139,7 +144,7 @@ def _resharded_header(
         at,
         positions,
         owns_dense=lambda name: dense_owner_shard(name, shard_map) == shard,
-        filters_of=[headers[number] for number in sources],
+        filters_of=[headers[number] for number in inherited_shards],
     )
 
 

@@ -61,10 +61,12 @@ def run_tasks_serially(
     results: list[R] = []
 
     def record_written(n_bytes: int) -> None:
-        running_task = len(results)  # extend() appends each result as soon as its task ends
+        running_task = len(results)  # each earlier task has appended its result
         written[running_task] = n_bytes
         if on_written is not None:
             on_written(sum(written))
 
-    results.extend(task.run(location, record_written) for task in tasks)
+    for task in tasks:
+        result = task.run(location, record_written)
+        results.append(result)
     return results

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class ChainReader:
     """A reader of one shard's checkpoint files: a base snapshot followed by incremental updates.
 
-    models: The expected model fingerprint by leadership number, checked and extended as files are read.
+    models: The expected model fingerprint by leader generation, checked and extended as files are read.
     Raises CorruptFileError for a mismatched or out-of-order file, and the errors of BaseReader and
     read_block.
     """
@@ -55,6 +55,7 @@ class ChainReader:
 
         The header's dense variables have their whole optimizer state, even if the file holds only changes.
         """
+        # This holds each dense variable's whole value, as of the files that have been read.
         dense = {} if self.base is None else dict(self.base.header.dense)
         for number, at in enumerate(self.chain.blocks):
             size = self._block_sizes[block_name(self.chain.shard, at)]
@@ -69,15 +70,19 @@ class ChainReader:
             yield replace(head, dense=changed), pieces
 
     def _validate_block(self, block: Block, number: int) -> Block:
-        cursor = block_end_version(self.chain.blocks[number - 1]) if number else self.chain.base
+        """Return the chain's block `number` if it has the right model and builds on the file before it."""
+        # This is None for the first block of a chain without a base snapshot.
+        predecessor = (
+            block_end_version(self.chain.blocks[number - 1]) if number else self.chain.base
+        )
         name = block_name(self.chain.shard, self.chain.blocks[number])
         self._check_model(name, block.cursor, block.model)
 
-        starts_empty_shard = cursor is None and block.previous_cursor.epoch == 0
-        if block.previous_cursor != cursor and not starts_empty_shard:
+        starts_empty_shard = predecessor is None and block.previous_cursor.epoch == 0
+        if block.previous_cursor != predecessor and not starts_empty_shard:
             before = "nothing"
-            if cursor is not None:
-                before = f"epoch {cursor.epoch} of generation {cursor.generation}"
+            if predecessor is not None:
+                before = f"epoch {predecessor.epoch} of generation {predecessor.generation}"
             raise CorruptFileError(
                 name,
                 f"follows epoch {block.previous_cursor.epoch} of generation {block.previous_cursor.generation}, but "
@@ -123,6 +128,7 @@ class CheckpointReader:
         ranges = bucket_ranges(len(manifest.shards))
         chains = sorted(manifest.shards, key=lambda chain: chain.shard)
         models = {manifest.at.generation: manifest.model}
+        # Each shard's reader and buckets, by shard number.
         self.chains = [
             (ChainReader(location, chain, models), buckets)
             for chain, buckets in zip(chains, ranges, strict=True)
@@ -141,7 +147,8 @@ class CheckpointReader:
     def header(self, shard: int) -> Block | None:
         """Return a shard's state except its table rows, or None if the shard had saved nothing."""
         if shard not in self._headers:
-            self._headers[shard] = self.chains[shard][0].header()
+            chain, _ = self.chains[shard]
+            self._headers[shard] = chain.header()
         return self._headers[shard]
 
     def dense(self) -> dict[str, DenseDelta]:
@@ -184,8 +191,8 @@ class CheckpointReader:
 
 def split_bucket_ranges(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
     """Split the ID hash buckets into ranges that each hold about `memory_bytes` of the `size_bytes` total."""
-    count = min(BUCKETS, max(1, -(-size_bytes // max(1, memory_bytes))))
-    yield from bucket_ranges(count)
+    needed_ranges = -(-size_bytes // max(1, memory_bytes))  # rounded up
+    yield from bucket_ranges(min(BUCKETS, max(1, needed_ranges)))
 
 
 def _copy_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
@@ -205,6 +212,7 @@ def _copy_rows(rows: TableDelta) -> TableDelta:
 
 
 def _concat_rows(name: str, parts: list[TableDelta]) -> TableDelta:
+    """Merge a table's parts, given oldest first for each shard, into its remaining rows, without removals."""
     shapes = {(rows.weights.shape[1], rows.state.shape[1]) for rows in parts}
     if len(shapes) > 1:
         raise ShapeError(

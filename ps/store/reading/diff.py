@@ -28,7 +28,8 @@ class TableDiff:
 
     changed: Shared rows whose weights, state or last_seen_s differ, or all shared rows if the width differs.
     largest_change: The largest absolute weight change, or None if widths differ or the table holds state such
-        as counts, whose rows are not weights. largest_fid: Its feature ID.
+        as counts, whose rows are not weights.
+    largest_fid: The feature ID with that change, or None if there is no such change.
     """
 
     table: str
@@ -164,7 +165,7 @@ def _rows_or_empty(rows: TableDelta | None, other: TableDelta | None) -> TableDe
 
 
 def _abs_difference(left: np.ndarray, right: np.ndarray) -> np.ndarray:
-    """Return the absolute differences, with infinity where only one side is NaN."""
+    """Return the absolute differences, with 0 for equal bits, and otherwise with infinity for a NaN."""
     with np.errstate(invalid="ignore", over="ignore"):
         distances: np.ndarray = np.abs(left.astype(np.float64) - right)
     distances[np.isnan(distances)] = np.inf

@@ -1,4 +1,7 @@
-"""Inspect a feature ID or a slot in a checkpoint, without a running job or any kernels."""
+"""Inspect a feature ID or a slot in a checkpoint, without a running job or any kernels.
+
+A feature ID's top 16 bits are its *slot*, the number of its feature. A *place* is an index into an array of rows or cells.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +31,12 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
 
 # Copied from ps.kernels.sketch. A test checks that they match.
-_APART = 0xD6E8FEB86659FD93
+_APART = 0xD6E8FEB86659FD93  # makes the sketch's hash differ from the one that selects a bucket
 _LOW_32 = 0xFFFFFFFF
 _HEADER_BYTES = 8
 _HALF_BYTES = 28
 _GROUPS = 4
+# The number of cells in a group, if they have one byte or two.
 _NARROW_GROUP = 7
 _WIDE_GROUP = 3
 
@@ -44,7 +48,7 @@ def estimate_occurrences(state: FilterDelta, fid: int) -> int:
     its period (int64), a half with the counts of that period, and a half with those of the period before. A half has
     _GROUPS groups of cells, and a cell has two bytes if the filter is `wide`, or else one.
     """
-    # The low half of the hash selects a line of the sketch.
+    # The low half of the hash selects a line of the sketch. The number of lines is a power of two.
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)
     position = int(np.searchsorted(state.lines, line))
@@ -57,7 +61,7 @@ def estimate_occurrences(state: FilterDelta, fid: int) -> int:
         return 0
 
     counts: list[int] = cells[_HEADER_BYTES:].view("<u2" if state.wide else "u1").tolist()
-    half = _HALF_BYTES // (2 if state.wide else 1)
+    cells_per_half = _HALF_BYTES // (2 if state.wide else 1)
     group_size = _WIDE_GROUP if state.wide else _NARROW_GROUP
 
     # Each byte of the hash's high half selects one cell of a group. The count is the smallest of those cells.
@@ -66,8 +70,11 @@ def estimate_occurrences(state: FilterDelta, fid: int) -> int:
         number * group_size + byte * group_size // 256 for number, byte in enumerate(hash_bytes)
     ]
     latest = min(counts[place] for place in places)
-    # A line one period behind has counts of the previous period only.
-    return latest if periods_behind == 1 else latest + min(counts[half + place] for place in places)
+    # The count covers the filter's current and previous period. If the line is one period behind, its first half is
+    # that previous period, and its second half is too old.
+    if periods_behind == 1:
+        return latest
+    return latest + min(counts[cells_per_half + place] for place in places)
 
 
 _SLOT_BITS = 48
@@ -114,11 +121,14 @@ def inspect_slot(
     """Summarize a slot and list its first rows, in the named table or else in every table that has it.
 
     This reads the whole checkpoint in passes of about memory_bytes. Raises the same errors as inspect_fid().
+
+    rows, order: The number of rows to list for each table, and the order that decides which are first.
     """
     reader = CheckpointReader(location, manifest)
     names = _matching_tables(manifest, slot, table)
     state_tables = inspectable_state_tables(manifest)
 
+    # These accumulate over the passes, by table. `seen_s` gets the earliest and the latest time of each pass.
     counts = dict.fromkeys(names, 0)
     seen_s: dict[str, list[int]] = {name: [] for name in names}
     top_rows: dict[str, list[InspectedRow]] = {name: [] for name in names}
@@ -147,11 +157,7 @@ def inspect_slot(
         InspectedSlot(
             table=name,
             slot=slot,
-            settings=prefix_feature_names(
-                manifest.description.features,
-                name,
-                {slot: _slot_settings(manifest, name, slot) or "default settings"},
-            )[slot],
+            settings=_describe_slot(manifest, name, slot),
             rows=counts[name],
             oldest_seen_s=min(seen_s[name], default=None),
             newest_seen_s=max(seen_s[name], default=None),
@@ -230,6 +236,12 @@ def _slot_settings(manifest: Manifest, table: str, slot: int) -> str:
     return manifest.description.tables[table].slots.get(slot, "")
 
 
+def _describe_slot(manifest: Manifest, table: str, slot: int) -> str:
+    """Return a slot's settings as text for the user, with the name of its feature."""
+    settings = _slot_settings(manifest, table, slot) or "default settings"
+    return prefix_feature_names(manifest.description.features, table, {slot: settings})[slot]
+
+
 def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
     return parse_slot_ttl(_slot_settings(manifest, table, slot))
 
@@ -251,6 +263,7 @@ def unexpired_mask(
 
 
 def _clock_s(reader: CheckpointReader, shard: int) -> int:
+    """Return a shard's event clock in seconds, or 0 if the shard had saved nothing."""
     header = reader.header(shard)
     return 0 if header is None else header.event_ts_us // _MICROSECONDS
 
@@ -263,6 +276,7 @@ def _inspect_row(
     rows: TableDelta | None,
     place: int | None,
 ) -> InspectedRow:
+    """Describe the row of `fid`, which is at `place` in `rows`. It is absent if either is None, or if it has expired."""
     slot = fid >> _SLOT_BITS
     bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
@@ -306,6 +320,7 @@ def _inspect_row(
 
 def _initial_weights(described: TableDescription, slot: int) -> list[float]:
     """Return the default weights of a feature ID that has no row, or [] if they would be random."""
-    admits_all = _ADMITS_ALL in described.slots.get(slot, _ADMITS_ALL)
+    # An ID reads as zeros until it is admitted. A slot without stored settings admits all IDs.
+    admits_all = slot not in described.slots or _ADMITS_ALL in described.slots[slot]
     reads_zero = described.initializer == "zeros" or not admits_all
     return [0.0] * described.width if reads_zero else []

@@ -26,11 +26,12 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, DenseDelta, TableDelta
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.changes.reset_filter import ResetFilter
+    from trilith.ps.store.formats.base_reader import BaseReader
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
     OnProgress = Callable[[int, int], None]
-    # Called at the start of each attempt. Its result maps a table's saved rows to those to load, if any.
+    # Called for each shard at the start of a restore. Its result maps a table's saved rows to those to load, if any.
     RowFilter = Callable[[], Callable[[str, TableDelta], TableDelta | None]]
 
 
@@ -55,6 +56,7 @@ def restore_shards(
     shards: The total number of shards, by default len(specs).
     damaged: Files known to be corrupt or missing. Newly found ones are added to this set.
     on_progress: Called with the bytes read so far and the total.
+    row_filter: If it is given, the shards load only the rows that it selects.
     Raises a StoreError for an unreadable file, SpecError when resharding an unaligned checkpoint, and
     ShapeError, UnknownTableError or TableFullError if the specs do not fit.
     """
@@ -96,8 +98,8 @@ def reslice_dense(
     if not reset_filter.reslices:
         return None
     models = {manifest.at.generation: manifest.model}
-    read = (ChainReader(location, chain, models).header() for chain in manifest.shards)
-    stored = [header for header in read if header is not None]
+    shard_headers = (ChainReader(location, chain, models).header() for chain in manifest.shards)
+    stored = [header for header in shard_headers if header is not None]
     headers = reset_filter.convert_headers(stored, manifest, len(manifest.shards))
     return {key: delta for header in headers for key, delta in header.dense.items()}
 
@@ -133,15 +135,20 @@ def _restore_from_chain(
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
+    """Load the base snapshot and then each block into an empty shard, and return the shard.
+
+    For each file, the rows come first, and then the header, which moves the shard to that file's version.
+    """
     spec = shard.spec
     base = chain.base
     if base is not None:
         wanted = [name for name in base.tables if name not in reset_filter]
-        rows = {name: base.tables[name].row_count for name in wanted}
-        shard.reserve_rows(rows)
+        row_counts = {name: base.tables[name].row_count for name in wanted}
+        shard.reserve_rows(row_counts)
         # The thread takes the page faults ahead of the loading. It changes no contents, so the two need no lock.
         with ThreadPoolExecutor(1, thread_name_prefix="commit-memory") as thread:
-            committed = thread.submit(shard.preallocate_memory, rows)
+            committed = thread.submit(shard.preallocate_memory, row_counts)
+            # A base snapshot holds each ID once, so its rows are `fresh`: the shard does not have them yet.
             for loaded in base.sections(tables=wanted):
                 shard.load(
                     loaded.table, reset_filter.convert(loaded.table, loaded.rows), fresh=True
@@ -175,7 +182,10 @@ class _FilteredShard(Shard):
 
 
 class _Resharding:
-    """A restore onto a different number of shards, which moves each row to the shard that now owns its ID."""
+    """A restore onto a different number of shards, which moves each row to the shard that now owns its ID.
+
+    `shards` are the empty shards to fill, which may be only some of the job's `count` shards.
+    """
 
     def __init__(
         self,
@@ -247,24 +257,32 @@ class _Resharding:
                         rows[name] = rows.get(name, 0.0) + table.rows_between(*buckets)
             shard.reserve_rows({name: int(n) for name, n in rows.items()})
 
+    def _load_base_rows(self, base: BaseReader) -> None:
+        """Copy the rows of an old shard's base snapshot into the new shards that own them."""
+        wanted = [name for name in base.tables if name not in self._reset_filter]
+        first = min((buckets.first for _, buckets in self._shards), default=0)
+        end = max((buckets.end for _, buckets in self._shards), default=0)
+
+        for loaded in base.sections(first, end, wanted):
+            section = BucketRange(loaded.section.first_bucket, loaded.section.end_bucket)
+            for shard, buckets in self._shards:
+                if not buckets.overlaps(section):
+                    continue
+                rows = self._reset_filter.convert(loaded.table, loaded.rows)
+                has_other_buckets = section.first < buckets.first or section.end > buckets.end
+                if has_other_buckets:
+                    rows = rows_in_buckets(rows, *buckets)
+                shard.load(loaded.table, rows, fresh=True)
+            self._progress.add(loaded.section.size_bytes)
+
     def _load_old_shard(self, chain: ChainReader, old_buckets: BucketRange) -> Block | None:
-        """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
+        """Copy the rows of an old shard into the new shards. Return its header, or None if it has no files."""
         header = None
         if chain.base is not None:
             header = chain.base.header
-            wanted = [name for name in chain.base.tables if name not in self._reset_filter]
-            first = min((buckets.first for _, buckets in self._shards), default=0)
-            end = max((buckets.end for _, buckets in self._shards), default=0)
-            for loaded in chain.base.sections(first, end, wanted):
-                section = BucketRange(loaded.section.first_bucket, loaded.section.end_bucket)
-                for shard, buckets in self._shards:
-                    if buckets.overlaps(section):
-                        is_part = section.first < buckets.first or section.end > buckets.end
-                        rows = self._reset_filter.convert(loaded.table, loaded.rows)
-                        rows = rows_in_buckets(rows, *buckets) if is_part else rows
-                        shard.load(loaded.table, rows, fresh=True)
-                self._progress.add(loaded.section.size_bytes)
+            self._load_base_rows(chain.base)
 
+        # The blocks are read even without receivers, because the new headers combine those of all old shards.
         receivers = [
             (shard, buckets) for shard, buckets in self._shards if buckets.overlaps(old_buckets)
         ]
@@ -279,6 +297,8 @@ class _Resharding:
 
 
 class _Progress:
+    """A counter that reports the bytes read so far, and the total size of the chains' files."""
+
     def __init__(self, chains: Iterable[ChainReader], on_progress: OnProgress | None) -> None:
         self._on_progress = on_progress
         self._done = 0

@@ -148,6 +148,8 @@ def verify_store(
 class _Verification:
     """The state of a running store verification.
 
+    files, bytes: The totals of the files that have been checked.
+    problems: The description of each problem, by file name.
     follows: The model version that each block builds on, by the block's shard and version.
     """
 
@@ -180,6 +182,7 @@ class _Verification:
         self._run_check(SERVING, partial(check_serving_record, self.location))
         self._run_check(RECENT_EXAMPLES, self._check_recent_examples)
         for folder, read in ((WITHDRAWALS, read_withdrawals), (DELETIONS, read_deletions)):
+            # Only the newest version of these records counts, and it is last in the listing.
             if files := self.location.list(folder):
                 self._run_check(files[-1].name, partial(read, self.location))
 
@@ -195,6 +198,7 @@ class _Verification:
                 self.on_progress(done, total)
 
     def verify_retired_file(self, name: str) -> None:
+        """Verify a file of retired offsets, which a checkpoint needs."""
         if name not in {info.name for info in self.location.list(RETIRED)}:
             self.problems[name] = "is missing"
         # Offsets refer to this file by a pseudo-partition with its name, so these offsets make the loader read it.
@@ -244,6 +248,7 @@ class _Verification:
         decode_record(FileKind.RECENT_EXAMPLES, data, RECENT_EXAMPLES)
 
     def _run_check(self, name: str, check: Callable[[], object]) -> None:
+        """Run a check that reads the file `name`, record its problem, and count the file. A missing file is ignored."""
         try:
             check()
         except CorruptFileError as error:
@@ -255,6 +260,7 @@ class _Verification:
         self.files += 1
 
     def _block_order_problems(self, chain: ShardChain) -> list[FileProblem]:
+        """Return a problem for each readable block that does not build on the file before it in the chain."""
         problems = []
         predecessors = (chain.base, *map(block_end_version, chain.blocks))
         for before, at in zip(predecessors, chain.blocks, strict=False):

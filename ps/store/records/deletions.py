@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 _RECORD = VersionedRecord(DELETIONS, FileKind.DELETIONS)
 # Object stores bill each listing, so this is added to the second between two polls.
 _REMOTE_PAUSE_S = 9.0
+# An ID and its epoch are a uint64 each. The epoch is the one from which checkpoints lack the ID's rows, or 0 until then.
+_BYTES_PER_ID = 16
 
 
 def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Deletions:
@@ -35,7 +37,7 @@ def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Delet
     for entry in fields.read_entries("column", 2):
         column = entry.read_str()
         data = entry.read_bytes()  # uint64[2, n]: the IDs, and then their epochs
-        if not data or len(data) % 16:
+        if not data or len(data) % _BYTES_PER_ID:
             raise entry.corruption_error("does not have one epoch for each ID")
         deletions.ids[column], deletions.purged_at[column] = np.split(np.frombuffer(data, "<u8"), 2)
     return deletions

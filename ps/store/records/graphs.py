@@ -79,17 +79,20 @@ class StoredGraphs:
     def _claim(self, key: str) -> Iterator[None]:
         """Wait until no other server exports a graph, and keep the others waiting within the context.
 
-        A claim is named after the current period, and expires with the next, so a dead server blocks nobody for good.
+        Time is divided into periods of EXPORT_DEADLINE_S. A claim is a file that is named after its period, and counts in
+        that period and the next, so a dead server blocks nobody for good. After a store error or _MAX_POLLS, the context
+        is entered without a claim, which at worst repeats an export.
         """
         claim = None
         with _log_store_errors():
             for _ in range(_MAX_POLLS):
                 store = self._existing_store()
                 period = self._clock.now_us() // (EXPORT_DEADLINE_S * 1_000_000)
-                names = [f"{GRAPHS}/{key}.{number}.claim" for number in (period, period - 1)]
-                is_free = all(file.name not in names for file in store.list(GRAPHS))
-                if is_free and store.create(names[0], uuid.uuid4().bytes):
-                    claim = names[0]
+                current = f"{GRAPHS}/{key}.{period}.claim"
+                previous = f"{GRAPHS}/{key}.{period - 1}.claim"
+                is_free = all(file.name not in (current, previous) for file in store.list(GRAPHS))
+                if is_free and store.create(current, uuid.uuid4().bytes):
+                    claim = current
                     break
                 self._wait(_POLL_S)
 

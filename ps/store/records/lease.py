@@ -9,6 +9,9 @@ or in a store without locks, the lease expires unless it is renewed.
 A new holder creates the next token's record exclusively, and every holder checks for a higher token before
 and after it writes. A process that was presumed dead therefore stops when it wakes up, and anything it still
 writes has an older token and never counts as the newest.
+
+The *lease* is that record. The *file lock* is an flock that the holder of a local store also takes, only to show that it
+is alive.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ LEASE_S = 60.0
 _MICROSECONDS = 1_000_000
 # The attempts to create the next record. Each failure means that another process was faster.
 _ATTEMPTS = 16
-# A lease is renewed after this fraction of its duration. Other machines have no other sign of life.
+# A lease is renewed up to this many times within its duration. Other machines have no other sign of life.
 _RENEWALS_PER_LEASE = 15
 
 
@@ -79,7 +82,9 @@ def acquire_lease(
     A crash after step 4 leaves a lease whose process is dead. Raises StoreInUseError, ForeignFileError or
     StoreUnavailableError.
 
-    lease_s: The lease's duration. above: A value that the token must exceed (CheckpointCatalog.newest_cursor()).
+    lease_s: The lease's duration.
+    takeover: Whether to replace a holder whose lease is still valid.
+    above: A value that the token must exceed (CheckpointCatalog.newest_cursor()).
     is_current: Returns False once a successor may have been started. It is called between steps 3 and 4, so a
         successor's lease either makes step 4 or 5 fail, or comes later and wins.
     """
@@ -98,10 +103,11 @@ def acquire_lease(
 
 
 def current_holder(location: Location, now_us: int) -> LeaseHolder | None:
-    """Return the process that holds the store's write lock, or None. Raises StoreUnavailableError."""
+    """Return the process that holds the store's lease, or None. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     if record is None or record.released:
         return None
+    # The file lock is tried only to see whether the holder is alive.
     lock, lock_state = _StoreLock.try_acquire(location)
     if lock is not None:
         lock.release()
@@ -119,9 +125,10 @@ def _claim_next_lease(
     lock: _StoreLock | None,
     lock_state: LockState,
 ) -> Lease:
+    """Run steps 3 to 5 of acquire_lease(). `lock` and `lock_state` are the result of step 2."""
     for _ in range(_ATTEMPTS):
         crash_point("lease.read")
-        newest, record = newest_lease(location)
+        newest_token, record = newest_lease(location)
         # The nonce is a random ID by which a process recognizes its own records.
         is_ours = record is not None and record.holder.nonce == holder.nonce
         now_us = clock.now_us()
@@ -132,7 +139,7 @@ def _claim_next_lease(
             raise StoreInUseError(location.url, f"the successor of {holder}")
 
         claim = LeaseRecord(
-            fencing_token=max(newest, above) + 1,
+            fencing_token=max(newest_token, above) + 1,
             holder=holder,
             taken_us=now_us,
             renewed_us=now_us,
@@ -183,6 +190,7 @@ class Lease:
     def check(self) -> None:
         """Raise FencedError if another process has taken the lease.
 
+        If the newest record is this process's own, from an interrupted next_fencing_token(), the lease adopts its token.
         Also raises StoreError if the lease file was deleted, or StoreUnavailableError.
         """
         token = self.fencing_token
@@ -196,6 +204,7 @@ class Lease:
             self._record = record
             return
 
+        # No token is higher, but another process may have overwritten this token's record.
         name = lease_name(token)
         try:
             stored = decode_lease(self._location.read(name), name)
@@ -211,20 +220,22 @@ class Lease:
             raise FencedError(self._location.url, token, stored.fencing_token)
 
     def renew(self, admin: str | None = None) -> None:
-        """Extend the checkpoint store lock, and record the admin service's address in it if that changed.
+        """Extend the lease, and record the admin service's address in it if that changed.
 
         Call this often, including at every checkpoint. It writes only when a renewal is due, and raises the
         same errors as check().
         """
         now_us = self._clock.now_us()
         holder = self._record.holder
-        if admin is not None and admin != holder.admin:
-            holder = replace(holder, admin=admin)
-        elif now_us - self._record.renewed_us < self._record.lease_us // _RENEWALS_PER_LEASE:
+        is_due = now_us - self._record.renewed_us >= self._record.lease_us // _RENEWALS_PER_LEASE
+        has_new_address = admin is not None and admin != holder.admin
+        if not (is_due or has_new_address):
             return
+        if has_new_address:
+            holder = replace(holder, admin=admin)
 
         if self._lock is None:
-            # At a takeover, the previous process may still have held the lock.
+            # At a takeover, the previous process may still have held the file lock.
             self._lock, _ = _StoreLock.try_acquire(self._location)
         locked = self._lock is not None
         self._write(replace(self._record, holder=holder, renewed_us=now_us, locked=locked))
@@ -273,11 +284,10 @@ class Lease:
 
 
 class StoreLease(Lease):
-    """A thread-safe write lock on a checkpoint store, which a job holds for as long as its process runs.
+    """A thread-safe lease of a checkpoint store, which a job holds for as long as its process runs.
 
-    next_fencing_token() increments the lock's fencing token, and writes use the newest token.
-
-    It forwards every call to `_newest` under a lock, and uses none of the attributes of its base class.
+    It forwards every call to an ordinary Lease, `_newest`, under `_renew_lock`. It inherits from Lease only for the type
+    and the context manager, so it does not call the base constructor.
     """
 
     def __init__(
@@ -292,7 +302,8 @@ class StoreLease(Lease):
     ) -> None:
         """Acquire the lease, raising the same errors as acquire_lease().
 
-        successor: Take over from a process of the same job, even a live one. is_current: See acquire_lease().
+        successor: Take over from a process of the same job, even a live one.
+        above, is_current: See acquire_lease().
         """
         self._renew_lock = threading.Lock()
         takeover = successor and _is_held_by_same_job(location, holder)

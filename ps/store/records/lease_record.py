@@ -34,10 +34,11 @@ _REPLACED = "-replaced"
 class LeaseHolder:
     """The identity of a process that holds or held a lease.
 
-    who: The job's name. boot, namespace: The boot ID and PID namespace, or "" if unavailable.
+    who: The job's name.
+    boot, namespace: The boot ID and PID namespace, or "" if unavailable.
     started: The start time in clock ticks since boot, which makes the PID unique.
-    nonce: A random ID by which a process recognizes its own lease. admin: Its admin service's address, if
-        any.
+    nonce: A random ID by which a process recognizes its own lease.
+    admin: Its admin service's address, if any.
     """
 
     who: str
@@ -92,7 +93,8 @@ class LeaseHolder:
 class LeaseRecord:
     """The contents of a lease file. The lease expires lease_us after its last renewal, renewed_us.
 
-    locked: Whether the holder also has a local store's lock. released: Whether it has given up the lease.
+    locked: Whether the holder also has a local store's lock.
+    released: Whether it has given up the lease.
     """
 
     fencing_token: int
@@ -112,12 +114,15 @@ class LeaseRecord:
         if self.released:
             return False
         is_running = self.holder.is_running()
+        if is_running is False:  # None means that this process cannot tell
+            return False
+
         if self.locked and self.holder.is_same_machine_and_boot():
-            if lock == "free" or is_running is False:
+            if lock == "free":
                 return False
             if lock == "held" or is_running:
                 return True
-        return is_running is not False and now_us < self.renewed_us + self.lease_us
+        return now_us < self.renewed_us + self.lease_us
 
 
 def read_leases(location: Location) -> list[LeaseRecord]:
@@ -142,7 +147,8 @@ def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
     Raises StoreUnavailableError.
     """
     fencing_token = max(fencing_tokens(location), default=0)
-    return fencing_token, read_lease(location, fencing_token) if fencing_token else None
+    record = read_lease(location, fencing_token) if fencing_token else None
+    return fencing_token, record
 
 
 def fencing_tokens(location: Location) -> list[int]:
@@ -201,18 +207,19 @@ def decode_lease(data: bytes, name: str) -> LeaseRecord:
     """Parse the lease file `name`. Raises CorruptFileError or ForeignFileError."""
     fields = FieldReader(name, decode_record(FileKind.LEASE, data, name), "lease", 7)
     fencing_token = fields.read_int()
-    who = fields.read_nested("holder", 8)
+    holder = fields.read_nested("holder", 8)
+    # Each call reads the next field, so the arguments must stay in the order of encode_lease().
     return LeaseRecord(
         fencing_token=fencing_token,
         holder=LeaseHolder(
-            who=who.read_str(),
-            host=who.read_str(),
-            pid=who.read_int(),
-            boot=who.read_str(),
-            namespace=who.read_str(),
-            started=who.read_int(),
-            nonce=who.read_str(),
-            admin=who.read_optional_str(),
+            who=holder.read_str(),
+            host=holder.read_str(),
+            pid=holder.read_int(),
+            boot=holder.read_str(),
+            namespace=holder.read_str(),
+            started=holder.read_int(),
+            nonce=holder.read_str(),
+            admin=holder.read_optional_str(),
         ),
         taken_us=fields.read_time_us(),
         renewed_us=fields.read_time_us(),

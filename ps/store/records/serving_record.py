@@ -1,7 +1,7 @@
 """The stored record of what a job may serve: its models, their traffic shares, and any pause or hold.
 
-It exists once the job has served another job's model or been paused or held. The store's writer replaces it
-atomically.
+Publishing of new model versions stops if an operator *pauses* it, or if the guard *holds* it after an alarm. The record
+exists once the job has served another job's model or been paused or held. The store's writer replaces it atomically.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ _MILLION = 1_000_000
 class ModelSource:
     """The job file of an additional model, as it was when the model was added.
 
-    name: The job's name. text, file, folder: The file's contents, name, and base folder for relative paths.
-    store: Overrides the file's store URL. added: The record version that added the model.
+    name: The job's name.
+    text, file, folder: The file's contents, name, and base folder for relative paths.
+    store: Overrides the file's store URL.
+    added: The record version that added the model.
     """
 
     name: str
@@ -44,8 +46,11 @@ class ModelSource:
 class HeldModels:
     """Why publishing has stopped, and the checkpoints that replicas serve until it resumes.
 
-    since_us: The wall time at which it stopped. reasons: The guard's alarms, or () if only an operator paused.
-    checkpoint: That of the job's own model, if there is one. others: Those of the other models, by name.
+    since_us: The wall time at which it stopped.
+    is_paused: Whether an operator has paused publishing.
+    reasons: The guard's alarms, or () if only an operator paused.
+    checkpoint: The checkpoint of the job's own model, if there is one.
+    others: The checkpoints of the other models, by name.
     """
 
     since_us: int
@@ -60,9 +65,11 @@ class ServingRecord:
     """The models that a job serves, and how it splits traffic among them.
 
     version: Increases from 0 with every change, except of a pause or hold.
-    held: None while the job publishes. is_training_paused: Whether an operator has paused training.
+    held: None while the job publishes.
+    is_training_paused: Whether an operator has paused training.
     live: The model that gets all traffic not given in `shares`.
-    shares: The challenger models' traffic shares, by name. sources: All models except the job's own.
+    shares: The challenger models' traffic shares, by name.
+    sources: All models except the job's own.
     """
 
     version: int = 0
@@ -88,7 +95,8 @@ def check_serving_record(location: Location) -> ServingRecord:
     if fields.length not in (4, 5, 6):
         raise fields.corruption_error("is not a list of 4 to 6")
 
-    # The last two fields are optional (see write_serving_record).
+    # The fields are [version, live, shares, sources, held, is_training_paused], of which the last two are optional. Each
+    # call below reads the next field, so the arguments must stay in the order of write_serving_record().
     has_hold = fields.length >= 5
     has_training_pause = fields.length == 6
     return ServingRecord(
@@ -146,5 +154,7 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         others = [[name, *at] for name, at in held.others.items()]
         fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
     if record.is_training_paused:
-        fields += [None, True] if held is None else [True]
+        if held is None:
+            fields.append(None)  # this takes the place of the hold
+        fields.append(True)
     location.write(SERVING, [encode_record(FileKind.SERVING, fields)])

@@ -1,7 +1,7 @@
 """Records of a store that belong to no checkpoint, and that must never return to an earlier version.
 
-Each version is a new file, and the highest version counts. A version starts with its writer's fencing token, so a
-delayed write of a replaced coordinator has no effect.
+Each version is a new file, and the highest version counts. A version's high bits are its writer's fencing token, so a
+delayed write of a replaced coordinator has a lower version, and no effect.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ class VersionedRecord:
                 if not attempts_left:
                     raise
             except CorruptFileError as error:
+                # The folder is named after its contents, "deletions" or "withdrawals".
                 remedy = f"restore it from a backup, or delete it and repeat the {self.folder}"
                 raise CorruptFileError(name, f"the file is corrupt; {remedy}") from error
         return None
