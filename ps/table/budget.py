@@ -19,7 +19,13 @@ _USABLE_ADDRESS_SHARE = 0.9
 
 
 class MemoryBudget:
-    """The limit for a shard's rows, or None. Once it is reached, each table keeps the size that it has."""
+    """The memory limit for a shard's rows. Once it is reached, each table keeps the size that it has.
+
+    A table does so either by evicting old rows after a push, or by being *closed*, so that it refuses new IDs.
+
+    limit_bytes: The limit, or None for no limit.
+    evicts: Whether all tables evict. Otherwise only those do that are not served, or whose spec asks for it.
+    """
 
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
         self.limit_bytes = limit_bytes
@@ -27,13 +33,17 @@ class MemoryBudget:
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         # Each table's row limit. It is empty until the shard is full.
         self._max_rows: dict[Table, int] = {}
+        # The row storage of each table that may evict, for this limit or for its own.
         self._evictable_rows = [
             table.rows for table in self._row_bytes if _is_capped(table) or self._may_evict(table)
         ]
 
     @property
     def used_fraction(self) -> float:
-        """The share of the limit in use. Freed rows count, because only their own table can reuse them."""
+        """The share of the limit in use. Freed rows count, because only their own table can reuse them.
+
+        If a table without a configured capacity has used a larger share of its address space, that share counts instead.
+        """
         if self.limit_bytes is None:
             return 0.0
 
@@ -49,7 +59,7 @@ class MemoryBudget:
         return max(used_bytes / self.limit_bytes, address_share)
 
     def before_push(self) -> None:
-        """Decide which tables refuse the new IDs of the next push."""
+        """Prepare the rows for eviction, and decide which tables refuse the new IDs of the next push."""
         # Eviction orders rows with equal event times by a stamp. Loaded rows have none yet (`unranked`), and this push
         # needs a higher stamp than the last.
         for rows in self._evictable_rows:

@@ -1,4 +1,4 @@
-"""Write full rows into a table in bulk. See the methods of Table with the same names."""
+"""Write full rows into a table in bulk, for Table.check_delta_shape(), apply(), load() and upsert()."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ _upsert_rows = bypass_dispatch(delta.upsert_rows)
 
 
 def check_delta(rows: TableRows, change: TableDelta) -> None:
-    as_fids(change.removed)
+    """Raise ShapeError if a delta does not fit. A table without optimizer state ignores the delta's state."""
+    as_fids(change.removed)  # only for its check
     state = change.state if rows.with_state else np.empty((change.fids.size, 0), np.float32)
     check_rows(rows.spec.name, rows.layout, change.fids, change.weights, state, change.last_seen_s)
 
@@ -59,6 +60,7 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
 
     if len(rows) + change.fids.size > rows.capacity_rows:
         raise TableFullError(rows.spec.name, rows.capacity_rows)
+    mixed, _ = scratch()
     delta.insert_new_rows(
         rows.arrays,
         rows.layout,
@@ -66,7 +68,7 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         as_kernel_input(change.last_seen_s),
         as_kernel_input(change.weights).reshape(-1),
         as_kernel_input(state).reshape(-1),
-        scratch()[0],
+        mixed,
     )
     rows.unranked = rows.used_rows
 

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: bool = False) -> None:
-    """Raise ShapeError if gradients have the wrong shape or dtype for the table."""
+    """Raise ShapeError if gradients have the wrong shape or dtype for the table.
+
+    with_state: Whether each gradient also covers the optimizer state. `projections` then holds its retention (Table.push).
+    """
     n = gradients.fids.size
     width = spec.width + (spec.state_width if with_state else 0)
     if spec.is_state_table:
@@ -44,6 +47,7 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
     n = as_fids(update.fids).size
     if not spec.is_state_table:
+        # An embedding table takes only an update without values, which marks its IDs as seen.
         is_ttl_renewal = update.rows.shape == (n, 0)
         if not is_ttl_renewal:
             raise ShapeError(

@@ -2,6 +2,9 @@
 
 Kernels take an empty array in place of an absent argument. They write one prediction per step of plan_slate_steps().
 Without slates, `steps` is empty, and each example is one step. `scored` selects each example's prediction.
+
+The kernels take their arguments by position. `longest` is the largest number of IDs in one example, which sizes the
+scratch arrays. The comments name the kernel's parameter if the argument does not show it.
 """
 
 from __future__ import annotations
@@ -36,7 +39,9 @@ _NO_FIDS: U64 = np.empty(0, dtype=np.uint64)
 class KalmanState(NamedTuple):
     """The Kalman filter's extra state, as views of dense variables or as empty arrays.
 
-    base_rate: float32[2]. gains: float32[2 * fields] (ps.kernels.examples). horizon: See RunningMean.
+    base_rate: float32[2], the count and the mean of the labels so far.
+    gains: float32[2 * fields], each field's step-size multiplier minus 1, and the mean square that scales its updates.
+    horizon: The number of examples after which old labels start to fade from the base rate.
     """
 
     base_rate: F32
@@ -73,7 +78,7 @@ def train_kalman(
         rows, examples, variable, kalman_state, now_s, salt, placed
     )
     learn_examples(*arguments)
-    probabilities: F32 = arguments[-1]
+    probabilities: F32 = arguments[-1]  # the kernel's output
     return probabilities[scored]
 
 
@@ -104,6 +109,7 @@ def kalman_kernel_args(
         # The rows are already located, so the kernel needs no buffers for lookups or removals.
         table = rows.arrays._replace(words=placed.words), placed.layout
         removed = _NO_FIDS
+        # An empty `recent`, the first of the four, makes it take the row numbers from the last.
         lookups = (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
 
     arguments = [
@@ -122,10 +128,11 @@ def kalman_kernel_args(
         as_kernel_input(examples.labels),
         _values_or_empty(examples.importance),
         _values_or_empty(examples.logits),
+        # The dense variable, and the filter's state.
         words,
         spec.optimizer.kind,
         hyper,
-        np.empty(spec.size, dtype=np.float32),
+        np.empty(spec.size, dtype=np.float32),  # dense_grads
         kalman_state.base_rate,
         np.float32(kalman_state.horizon),
         kalman_state.gains,
@@ -137,10 +144,10 @@ def kalman_kernel_args(
         removed,
         # Scratch space, and then the output.
         *lookups,
-        np.empty(longest, dtype=np.int64),
-        np.empty(COLUMNS * (longest + LANES), dtype=np.float32),
-        np.empty((2 + fields) * dim, dtype=np.float32),
-        np.empty(2 * fields, dtype=np.float32),
+        np.empty(longest, dtype=np.int64),  # field_of: the field of each of an example's IDs
+        np.empty(COLUMNS * (longest + LANES), dtype=np.float32),  # columns: COLUMNS values per ID
+        np.empty((2 + fields) * dim, dtype=np.float32),  # pooled
+        np.empty(2 * fields, dtype=np.float32),  # by_field
         probabilities,
     ]
     return arguments, order.scored
@@ -169,6 +176,7 @@ def train_single_weight_rows(
         rows.arrays,
         rows.layout,
         rows.admission_policies(),
+        # The examples.
         fids,
         as_kernel_input(examples.offsets),
         order.steps,
@@ -179,17 +187,20 @@ def train_single_weight_rows(
         as_kernel_input(examples.labels),
         _values_or_empty(examples.importance),
         _values_or_empty(examples.logits),
+        # The dense variable.
         words,
         spec.optimizer.kind,
         hyper,
-        np.empty(spec.size, dtype=np.float32),
+        np.empty(spec.size, dtype=np.float32),  # dense_grads
+        # The settings for creating and freeing rows.
         now_s,
         np.uint64(salt),
         rows.epoch,
         rows.capacity_rows,
         rows.reserve_removals(rows.max_removals(fids.size)),
+        # Scratch space, the choice of the fast path, and then the output.
         *_lookup_buffers(rows, row_scratch_length(longest, order.longest)),
-        np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
+        np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),  # columns
         side_by_side,
         probabilities,
     )
@@ -197,7 +208,11 @@ def train_single_weight_rows(
 
 
 def _lookup_buffers(rows: TableRows, length: int) -> tuple[U64, U64, I64, I64]:
-    """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
+    """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows.
+
+    `recent` is the table's lasting cache of row numbers. `mixed` and `found` are scratch for lookups, and `rows` receives
+    the row numbers of up to `length` IDs.
+    """
     if rows.recent is None:
         rows.recent = np.zeros(RECENT, dtype=np.uint64)
     mixed = np.empty(lookup.RING + length, dtype=np.uint64)

@@ -14,7 +14,9 @@ from trilith.ps.table.spec import MAX_CAPACITY_ROWS, TableSpec
 
 # A row's key, times and index entries, at most.
 _ROW_OVERHEAD_BYTES = 64
+# A row's share of the hash index, rounded up.
 _INDEX_BYTES = 8
+_WORD_BYTES = 4
 # Half of the address space of x86-64.
 _ADDRESS_POOL_BYTES = 1 << 46
 _LEAST_RESERVED_BYTES = 8 << 30
@@ -26,7 +28,7 @@ _PEAK_FACTOR = 1.3
 
 def row_bytes(spec: TableSpec) -> int:
     """Return the memory of one row in a shard, with its index entry."""
-    return 4 * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
+    return _WORD_BYTES * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
 
 
 def row_memory_budget(process_bytes: int, copies: float = 1.0) -> int:
@@ -44,6 +46,7 @@ def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
     if spec.capacity_rows is not None:
         return spec.capacity_rows
 
+    # A table takes at most 1 / MOST_TABLES of the addresses that are left, but at least _LEAST_RESERVED_BYTES.
     size_bytes = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // MOST_TABLES)
     rows = max(size_bytes, _LEAST_RESERVED_BYTES) // (each_bytes or row_bytes(spec))
     rows = min(rows, MAX_CAPACITY_ROWS - 2)  # a replica needs two spare row numbers
@@ -51,5 +54,5 @@ def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
     address_limit_bytes = address_space_per_table()
     if address_limit_bytes is None:
         return rows
-    max_row_bytes = 4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES
+    max_row_bytes = _WORD_BYTES * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES
     return min(rows, address_limit_bytes // max_row_bytes)

@@ -36,7 +36,7 @@ def _hyperparameters(spec: TableSpec, learning_rate: float | None) -> F32:
 def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> SlotPolicies:
     """Build the per-slot settings for the kernels. Unlisted slots use the table's defaults."""
     # Slots with equal settings share a policy number.
-    slot_policy = np.zeros(1 << 16, dtype=np.uint8)
+    slot_policy = np.zeros(1 << 16, dtype=np.uint8)  # the policy number of every possible slot
     numbers = {_DEFAULT: 0}
     for policy in spec.slots:
         settings = _SlotSettings(policy.ttl_s, policy.learning_rate)

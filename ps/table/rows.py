@@ -6,6 +6,9 @@ equal event times for eviction. It is 0 for a loaded row that has no stamp yet, 
 
 The kernels keep their scalars in `arrays.counters`. For example, counters[REMOVED] is the number of entries in
 `removed`. A table without optimizer state (`with_state=False`) discards that list after each removal.
+
+The hash index from IDs to row numbers consists of 64-byte *lines*, followed by a *stash* of the entries that fit in no
+line (ps.kernels.index). `arrays.rows` is a view of that index, and not of the rows.
 """
 
 from __future__ import annotations
@@ -31,10 +34,13 @@ if TYPE_CHECKING:
 
 _LINE_BYTES = 64
 _WORD_BYTES = 4
+_ROWS_PER_BITMAP_WORD = 64
+# The initial capacity of the list of removed IDs.
 _FIRST_REMOVALS = 1024
 # last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
 _ONE = np.uint32(1)
+# The highest stamp.
 _LAST_EPOCH = int(layout.FREE_EPOCH) - 1
 # The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
 _SAMPLES_PER_EVICTION = 16
@@ -45,7 +51,8 @@ _RANK_SHIFT = 15
 _TOP_RANK = np.uint32(1 << 16)
 # NumPy is slow along a short axis, so rows with fewer columns than this are transposed.
 _NARROW_COLUMNS = 16
-# Admission arrays that give every slot policy 1, which admits with the probability 0.
+# The admission arrays of a closed table. The first gives every slot the policy 1. The second has the kind and the
+# parameter of the policies 0 and 1, of which the latter admits with the probability 0.
 _ALL_SLOTS = np.ones(1 << 16, np.uint8)
 _NEVER = np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
 _expire = bypass_dispatch(expire.sweep_expired_rows)
@@ -74,7 +81,8 @@ class TableRows:
     """The row storage and hash index behind a Table.
 
     arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
-    reading: A stable view of the arrays for lookups. epoch: The stamp of changed rows (advance_change_stamp()).
+    reading: A stable view of the arrays for lookups.
+    epoch: The stamp of changed rows (advance_change_stamp()).
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
@@ -111,7 +119,9 @@ class TableRows:
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
         self.is_closed = False
-        self._reported = self.unranked = 0
+        self.unranked = 0
+        # The number of entries of `removed` that take_new_removals() has returned.
+        self._reported = 0
 
     def __len__(self) -> int:
         return self.arrays.counters.item(index.LIVE)
@@ -122,7 +132,8 @@ class TableRows:
 
     def restore(self, image: RowsImage) -> None:
         """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
-        _, index_entries, *_, filter_clock, _ = image.parts  # see _used_views()
+        # The parts are in the order of _used_views().
+        _rows, index_entries, _stash, _touched, _cells, filter_clock, _changes = image.parts
 
         # The image may come from a process that reserved more or less address space.
         stash_at = self.arrays.counters[index.STASH_AT]
@@ -144,13 +155,15 @@ class TableRows:
         """Return the rows, the index, its stash, the change bitmap, and the filter's cells, clock and changes."""
         arrays = self.arrays
         counters = self.arrays.counters
-        lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
+        # The admission filter keeps its size in `admit_clock`, as a mask for its number of lines.
+        filter_lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
+        bitmap_words = -(-self.used_rows // _ROWS_PER_BITMAP_WORD)  # rounded up
         return [
             arrays.meta[: self.used_rows * self.layout.stride],
             arrays.rows[: counters[index.N_LINES] * index.ROWS_PER_LINE],
             arrays.rows[counters[index.STASH_AT] :][: counters[index.STASHED]],
-            arrays.touched[: -(-self.used_rows // 64)],
-            self.policies.admit_cells[: lines * sketch.LINE_BYTES],
+            arrays.touched[:bitmap_words],
+            self.policies.admit_cells[: filter_lines * sketch.LINE_BYTES],
             self.policies.admit_clock,
             self.policies.admit_changed,
         ]
@@ -192,24 +205,26 @@ class TableRows:
         A row with more training evidence, or else with larger values, gets a higher stamp and is evicted later.
         """
         row_layout = self.layout
+        stride = row_layout.stride
+        # The chunk is the last rows below `unranked`.
+        chunk_rows = 1 + _RANKED_WORDS // stride
         end = self.unranked
-        self.unranked = max(end - 1 - _RANKED_WORDS // row_layout.stride, 0)
+        begin = max(end - chunk_rows, 0)
+        self.unranked = begin
         # Rows that train from now on must not rank below the loaded ones.
         self.epoch = max(self.epoch, _TOP_RANK)
 
-        rows = self.arrays.words[
-            self.unranked * row_layout.stride : end * row_layout.stride
-        ].reshape(-1, row_layout.stride)
+        rows = self.arrays.words[begin * stride : end * stride].reshape(-1, stride)
         stamps = rows[:, row_layout.epoch_at].view(np.uint32)
         state = rows[:, row_layout.state_at :][:, : row_layout.state_width]
         evidence = self.spec.optimizer.evidence(state) if row_layout.state_width else None
-        values = (
-            rows[:, row_layout.weights_at :][:, : row_layout.width]
-            if evidence is None
-            else evidence[:, None]
-        )
+        if evidence is None:
+            values = rows[:, row_layout.weights_at :][:, : row_layout.width]
+        else:
+            values = evidence[:, None]
 
-        # The bits of a float grow with its logarithm, and empty entries are 0.
+        # A row's stamp is 1 plus the mean logarithm of its values' magnitudes. The bits of a positive float, read as an
+        # integer, stand in for its logarithm, and are 0 for an empty entry.
         order: Literal["C", "F"] = "C" if values.shape[1] < _NARROW_COLUMNS else "F"
         log_sizes = np.abs(values.T, order=order).view(np.uint32)  # [columns, rows]
         log_sizes >>= _RANK_SHIFT
@@ -247,12 +262,12 @@ class TableRows:
         """Scan up to budget_rows rows, free the expired ones, and return their number."""
         if not self.policies.expires:
             return 0
-        expired = int(self.arrays.counters[index.EXPIRED])
+        expired_before = int(self.arrays.counters[index.EXPIRED])
         reserved = self.reserve_removals(min(budget_rows, self.used_rows))
         _expire(self.arrays, self.layout, self.policies, int(budget_rows), reserved)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
-        return int(self.arrays.counters[index.EXPIRED]) - expired
+        return int(self.arrays.counters[index.EXPIRED]) - expired_before
 
     def excess_rows(self, fids: U64, clock_s: int) -> int:
         """Return the number of expired rows that must be freed before all feature IDs can have a row.
@@ -273,6 +288,7 @@ class TableRows:
             self.expire(self.used_rows)
 
     def remove(self, fids: U64) -> int:
+        """Free the rows of these feature IDs, and return the number freed."""
         fids = as_fids(fids)
         if not fids.size:
             return 0
@@ -290,7 +306,10 @@ class TableRows:
         return self.policies._replace(admit_slot_policy=_ALL_SLOTS, admit_policies=_NEVER)
 
     def filter_writable(self, fids: U64) -> Bool | slice:
-        """Return the index of the IDs that a state update may write, and count the others as refused."""
+        """Return the index of the IDs that a state update may write, and count the others as refused.
+
+        An open table may write all IDs. A closed one gives a mask of the IDs that already have a row.
+        """
         if not self.is_closed:
             return slice(None)
         has_row = self.contains(fids, self.clock_s)
@@ -318,7 +337,9 @@ class TableRows:
 
     def max_removals(self, missing: Int) -> int:
         """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""
-        return int(missing * (self.policies.expires + (self.spec.on_full == "evict")))
+        # Each ID may replace its own expired row (`expires` is 0 or 1), and may evict one other row.
+        removals_per_id = self.policies.expires + (self.spec.on_full == "evict")
+        return int(missing * removals_per_id)
 
     def reserve_removals(self, more: Int) -> U64:
         """Return the array of removed feature IDs, grown to hold `more` further entries."""

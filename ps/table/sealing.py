@@ -49,6 +49,10 @@ class Sealing:
             )
 
     def begin(self) -> None:
+        """Freeze the set of changed rows, and allocate their output buffers.
+
+        From here on, the kernels copy a frozen row before they change or free it (ps.kernels.cut).
+        """
         self.check_not_sealing()
         rows = self._rows
         rows.arrays = with_output_buffers(
@@ -79,6 +83,7 @@ class Sealing:
             )
 
         sealed = output_as_delta(rows.arrays, rows.layout, self._removed)
+        # The result now owns the output buffers, so the table gets empty ones.
         rows.arrays = with_output_buffers(rows.arrays, 0, rows.layout)
         self._removed = None
         if sum(output_buffer_bytes(sealed.fids.size, rows.layout)) > _MOST_RECYCLED_BYTES:
@@ -106,9 +111,9 @@ def _count_changed_rows(rows: TableRows) -> int:
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
-    """Copy all rows. `with_overdue` includes those that have expired but are not yet freed, by using the time 0."""
+    """Copy all rows. `with_overdue` includes those that have expired but are not yet freed."""
     marks = np.zeros(_bitmap_words(rows.used_rows), dtype=np.uint64)
-    clock_s = 0 if with_overdue else rows.clock_s
+    clock_s = 0 if with_overdue else rows.clock_s  # no row has expired at the time 0
     count = delta.mark_live(rows.arrays, rows.layout, rows.policies, clock_s, marks)
     arrays = with_output_buffers(rows.arrays, int(count), rows.layout)
     cut.gather_marked(arrays, rows.layout, marks)
@@ -131,7 +136,7 @@ def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
         part.arrays = arrays._replace(
             words=arrays.words[first_word:],
             meta=arrays.meta[first_word:],
-            keys=arrays.keys[first_word // 2 :],
+            keys=arrays.keys[first_word // 2 :],  # a key is two words wide
             counters=arrays.counters.copy(),
         )
         part.arrays.counters[index.NEXT_ROW] = min(piece_rows, rows.used_rows - first)

@@ -17,7 +17,9 @@ class SlateSteps(NamedTuple):
 
     steps: An entry i means "train on example i", and an entry ~i means "only predict example i".
     scored: For each example, the index of the step that gives its prediction.
-    ends: For each example, the end of its group of overlapping slates. longest: The most IDs in such a group.
+    ends: For each example, the index after the last example of its group. A *group* is a shortest run of examples that
+        holds only whole slates. The slates [a, b, a, c] form the groups [a, b, a] and [c], so `ends` is [3, 3, 3, 4].
+    longest: The most IDs in a group.
     """
 
     steps: I64
@@ -49,12 +51,14 @@ def plan_slate_steps(slates: I64 | None, offsets: I64) -> SlateSteps:
     step_times = np.append(2 * examples + 1, 2 * slate_start[later_examples])
     order = np.argsort(step_times, kind="stable")
 
+    # Invert the sort. The first n positions are those of the training steps, and the others of the predictions.
     step_positions = np.empty(len(order), np.int64)
     step_positions[order] = np.arange(len(order))
     scored = step_positions[:n].copy()
     scored[later_examples] = step_positions[n:]
 
     # A group starts at example i if no example from i onward belongs to a slate that started before i.
+    # earliest_start[i] is the minimum of slate_start[i:].
     earliest_start = np.minimum.accumulate(slate_start[::-1])[::-1]
     group_bounds = np.append(np.flatnonzero(earliest_start == examples), n)
     return SlateSteps(

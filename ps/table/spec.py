@@ -52,7 +52,8 @@ class SlotPolicy:
 class TableSpec:
     """The configuration of a table with `width` 32-bit values per row, shared by the given feature slots.
 
-    rule: An embedding table's optimizer, or a state table's merge rule. is_served: Whether replicas hold it.
+    rule: An embedding table's optimizer, or a state table's merge rule.
+    is_served: Whether replicas hold it.
     capacity_rows: The maximum number of rows, by default as many as memory allows.
     on_full: At capacity, "error" rejects the push, and "evict" frees the least recently seen rows.
     remembered_fids, admission_window_s: The size and time window of the filter that admits new IDs.
@@ -87,6 +88,7 @@ class TableSpec:
         numbers = [policy.slot for policy in self.slots]
         if len(set(numbers)) != len(numbers):
             raise SpecError(f"table {self.name!r}: a slot is listed twice in {numbers}")
+        # One policy number is reserved for the default settings.
         if len({(p.ttl_s, p.learning_rate) for p in self.slots}) >= _MAX_POLICIES:
             raise SpecError(
                 f"table {self.name!r} has more than {_MAX_POLICIES - 1} different ttl_s and "

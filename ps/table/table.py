@@ -1,4 +1,9 @@
-"""The collisionless embedding table, with its pull, push and training operations."""
+"""The collisionless embedding table, with its pull, push and training operations.
+
+The rows live in a TableRows (ps.table.rows), and kernels do the work. The kernels that look up IDs take a table's arrays,
+row layout and per-slot policies first, and two scratch arrays from scratch(). A *model update* is the set of rows that
+changed in one sync epoch, which a seal copies out.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ if TYPE_CHECKING:
 
 # A row starts with its feature ID, which takes two 32-bit words.
 KEY_WORDS = 2
+# The index in `arrays.counters` of each field of TableCounter.
 _COUNTERS = {
     "rows_admitted": index.ADMITTED,
     "rows_expired": index.EXPIRED,
@@ -61,7 +67,7 @@ def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
 
 def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
     """Return whether a table qualifies for the fast path of ps.kernels.logistic. Examples must qualify too."""
-    settings = hyper.reshape(-1, HYPER_WIDTH)
+    settings = hyper.reshape(-1, HYPER_WIDTH)  # the optimizer's hyperparameters for each policy
     is_uniform = bool((settings == settings[0]).all())
     has_frozen_slot = any(policy.learning_rate == 0 for policy in spec.slots)
     return isinstance(spec.rule, FtrlProximal) and is_uniform and not has_frozen_slot
@@ -73,7 +79,8 @@ class Table:
     The table's clock is the latest event time trained on. A row expires if its ID is not seen within its
     feature's TTL, and is then treated as missing even before its memory is freed.
 
-    seed: Seeds the initial values and the random admission of new IDs. with_state: Keep optimizer state.
+    seed: Seeds the initial values and the random admission of new IDs.
+    with_state: Keep optimizer state.
     one_feature: Treat all 64 bits of a fid as the ID, and apply the policy of slot 0 to every ID.
     """
 
@@ -93,13 +100,15 @@ class Table:
         if one_feature:
             for by_slot in (policies.slot_policy, policies.admit_slot_policy):
                 by_slot[:] = by_slot[0]
+        # The fast path updates all rows of an example side by side, with vector instructions.
         self._can_step_side_by_side = _can_use_fast_path(spec, policies.hyper)
         self._rows = TableRows(spec, policies, with_state=with_state)
         self._sealing = Sealing(self._rows)
         # Only one thread writes, so pushes can share their scratch space.
         self._scratch = scratch()
 
-        # pull_with_state() reads these words as if they were weights that start as zeros.
+        # With this layout, the kernels treat all words from the key to the end of the state as weights. With these
+        # policies, the weights of a new or missing row are zeros.
         layout = self._rows.layout
         words = layout.state_at + layout.state_width - KEY_WORDS
         self._whole_layout = layout._replace(weights_at=KEY_WORDS, width=words)
@@ -122,7 +131,8 @@ class Table:
                 f"table to use {optimizer.name}"
             )
         spec = replace(self.spec, rule=optimizer)
-        hyper = slot_policies(spec, 0, self.admission).hyper
+        # The hyperparameters do not depend on the seed.
+        hyper = slot_policies(spec, seed=0, admission=self.admission).hyper
         self._rows.policies.hyper[:] = hyper
         self.spec = self._rows.spec = spec
         self._can_step_side_by_side = _can_use_fast_path(spec, hyper)
@@ -173,6 +183,7 @@ class Table:
     def check(self, gradients: RowGradients, *, now_s: int = 0, with_state: bool = False) -> None:
         """Raise ShapeError or TableFullError if the gradients could not all be applied at event time now_s.
 
+        `with_state` means that each gradient also covers its row's optimizer state (see push()).
         If the table is nearly full, the check assumes that every new feature ID would get a row.
         """
         check_gradients(self.spec, gradients, with_state=with_state)
@@ -194,9 +205,13 @@ class Table:
         """Apply one optimizer step per feature ID, adding rows for new IDs that the admission policy accepts.
 
         Call check() first. Returns the number of rows created and of ID occurrences that were not admitted.
-        Rows that come with optimizer state are merged instead (ps.per_example.working_copy).
 
-        now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
+        If `gradients.grads` is wider than the weights, it was trained on a worker's copy of the rows, and includes
+        optimizer state (ps.per_example.working_copy). No optimizer runs then. Each row becomes grads + retention * its
+        current value, and `gradients.projections` holds the retentions.
+
+        now_s: The event time in seconds.
+        salt: Varies the random admission decisions between calls.
         """
         rows = self._rows
         fids = as_fids(gradients.fids)
@@ -210,24 +225,27 @@ class Table:
 
         grads, counts = _flatten_gradients(gradients)
         policies = rows.admission_policies()
-        # Rows that are wider than the weights were trained on a worker's copy, and include optimizer state. Each
-        # becomes pushed + retention * current.
         has_state = grads.size > fids.size * self.spec.width
         retentions = gradients.projections if has_state else None
-        # If all retentions are 0, new rows can start as zeros. A closed table keeps its policies, which refuse new IDs.
+        # If all retentions are 0, a new row's initial values are discarded, so it can start as zeros. A closed table, which
+        # has reached its memory limit, must keep its policies, because they refuse new IDs.
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies
 
         arguments = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
-        capacity = rows.capacity_rows, rows.reserve_removals(rows.max_removals(fids.size))
+        # The kernels list here the IDs whose rows they free, by expiry or eviction.
+        removed = rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
+            retentions = as_kernel_input(retentions)
             _merge_rows(
-                *arguments, rows.epoch, as_kernel_input(retentions), *capacity, *self._scratch
+                *arguments, rows.epoch, retentions, rows.capacity_rows, removed, *self._scratch
             )
         else:
             missing = self._update_existing_rows(fids, grads, counts, now_s)
             if missing.size:
-                _push_missing(*arguments, rows.epoch, missing, missing.size, *capacity)
+                _push_missing(
+                    *arguments, rows.epoch, missing, missing.size, rows.capacity_rows, removed
+                )
 
         admitted = counters.item(index.ADMITTED) - admitted_before
         rejected = counters.item(index.REJECTED) - rejected_before
@@ -264,7 +282,8 @@ class Table:
 
         Call check_examples() first. An example whose prediction is NaN is skipped.
 
-        variable: The dense weights to train, from DenseStore.kernel_args(). kalman_state: The Kalman optimizer's state.
+        variable: The dense weights to train, from DenseStore.kernel_args().
+        kalman_state: The Kalman optimizer's state.
         """
         now_s = self._advance_clock(now_s)
         if self.spec.on_full == "error":
@@ -330,7 +349,7 @@ class Table:
         return self._rows.contains(fids, self._rows.clock_s)
 
     def drain_removals(self) -> U64:
-        """Return removed_fids() and clear that list. Use this only if the table publishes no model updates."""
+        """Return the IDs that were removed since the last call. Use this only if the table publishes no model updates."""
         return self._rows.drain_removals()
 
     def inspect(self, fid: int) -> Row | None:

@@ -1,4 +1,9 @@
-"""Kernels that create or update embeddings without an optimizer step."""
+"""Kernels that create or update embeddings without an optimizer step.
+
+`t` holds the table's arrays (ps.kernels.layout), and `epoch` is the stamp for changed rows. `removed` receives the IDs
+of the rows that expire or are evicted. `mixed` and `found` are scratch for prefetching. A negative row number means that
+the ID has no row. A row has `stride` 32-bit words, so 64-bit keys are `stride // 2` apart.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,7 @@ def merge_rows(
     offsets: float32[n * (width + state_width)]. retentions: float32[n]. counts: uint32[n], the occurrences for
     admission. An existing row of a frozen feature is only marked as seen.
     """
-    width = layout.width + layout.state_width
+    width = layout.width + layout.state_width  # a row's state directly follows its weights
     admitted_before = t.counters[ADMITTED]
     simd_width = width // LANES * LANES
 
