@@ -118,11 +118,12 @@ def encode_arrays(columns: Mapping[int, Any]) -> dict[int, Encoded]:
 
     The result omits the columns that are not arrays, are too small, or have unusual values.
     """
-    # Group the columns by type and shape. A key ends with the type of a list's elements, or None.
+    # Group the columns by type and shape, because a group is concatenated and encoded at once. A key ends with the type
+    # of a list's elements, or None.
     groups: dict[tuple[Any, ...], list[int]] = defaultdict(list)
     for index, column in columns.items():
         if type(column) is np.ndarray and column.ndim in (1, 2) and column.size:
-            first = column[0]
+            first = column[0]  # in an object column of arrays, the first array stands for all
             if first is None:
                 first = next((cell for cell in column if cell is not None), None)
             element_type = first.dtype.num if type(first) is np.ndarray else None
@@ -149,6 +150,7 @@ def _flatten_arrow(columns: list[Any]) -> _Flattened:
     """Concatenate Arrow columns of one type. Raises TypeError or ValueError for unusual values."""
     chunks = ([column] if isinstance(column, pa.Array) else column.chunks for column in columns)
     values: Any = to_simplest_type(pa.concat_arrays([chunk for part in chunks for chunk in part]))
+    # Plain lists are flattened directly. Other lists, and single values of which some are missing, go through as_lists().
     lengths = None
     has_lists = is_list(values.type)
     if type(values) in (pa.ListArray, pa.LargeListArray) and not values.null_count:
@@ -176,7 +178,7 @@ def _flatten_numpy(columns: list[Any]) -> _Flattened:
         return _Flattened(np.concatenate(columns))
 
     # Each cell of an object column must be None or an array, and the nonempty arrays must have one type.
-    cells: list[Any] = reduce(iadd, map(np.ndarray.tolist, columns))
+    cells: list[Any] = reduce(iadd, map(np.ndarray.tolist, columns))  # concatenates the columns
     types = set(map(type, cells))
     if types - {type(None)} != {np.ndarray}:
         raise TypeError
@@ -187,9 +189,11 @@ def _flatten_numpy(columns: list[Any]) -> _Flattened:
         sizes = [*map(len, cells)]
     cells = [*compress(cells, sizes)]  # without the empty ones
     dtypes = [cell.dtype for cell in cells]
-    if not cells or dtypes.count(dtypes[0]) < len(cells):
+    has_one_dtype = bool(cells) and dtypes.count(dtypes[0]) == len(cells)
+    if not has_one_dtype:
         raise TypeError
 
+    # These are the sizes as an int64 array.
     lengths = np.frombuffer(struct.pack(f"{len(sizes)}q", *sizes), np.int64)
     # Joining bytes is three times as fast as np.concatenate(). It raises for strided arrays, as reshape() does for nested ones.
     values = np.frombuffer(b"".join(cells), dtypes[0]).reshape(lengths.sum())
@@ -205,6 +209,7 @@ def _encode_group(count: int, size: int, flattened: _Flattened) -> list[Encoded]
         bounds = np.zeros_like(row_bounds)
         lengths.reshape(count, size).sum(axis=1).cumsum(out=bounds[1:])
 
+    # `parts` gets the encoded values of each column. Unsigned integers must fit in an int64.
     if not isinstance(values, np.ndarray):
         field_number = _STRINGS
         parts = _encode_strings(values, bounds)
@@ -219,7 +224,8 @@ def _encode_group(count: int, size: int, flattened: _Flattened) -> list[Encoded]
     else:
         raise TypeError
 
-    # A column needs its lengths if it has lists, or a missing value, whose length is 0.
+    # A column needs its lengths if it has lists, or a missing value, whose length is 0. Without lists, every length is
+    # the single byte 0 or 1, so the bytes can be searched for a 0.
     tails = [b""] * count
     if lengths is not None:
         for index, part in enumerate(_split(*_encode_varints(lengths, row_bounds))):
@@ -238,10 +244,11 @@ def _encode_varints(values: Any, bounds: I64) -> tuple[U8, I64]:
     """Return the varints of integers, and the byte offset of each index in `bounds`."""
     # A varint has seven bits in each byte, and the top bit says that more bytes follow.
     rest = values.astype(np.uint64)
-    width = (int(rest.max(initial=0)).bit_length() + 6) // 7
+    width = (int(rest.max(initial=0)).bit_length() + 6) // 7  # the bytes of the longest varint
     if width <= 1:
         return rest.astype(np.uint8), bounds
     if width <= _WIDEST_PADDED:
+        # Parsers accept a varint that is padded with zero digits, so a few shorter ones can get the full width.
         shorter = np.count_nonzero(rest < np.uint64(1 << 7 * (width - 1)))
         if shorter < _MOST_PADDED * len(rest):
             return _pad_varints(rest, width), width * bounds
@@ -250,6 +257,7 @@ def _encode_varints(values: Any, bounds: I64) -> tuple[U8, I64]:
     digits = np.empty((len(rest), width), np.uint8)
     sizes = np.ones(len(rest), np.uint8)
     for position in range(width):
+        # This takes eight bits, but the eighth is set only if more follow, in which case it must be set anyway.
         digit = rest.astype(np.uint8)
         rest >>= np.uint64(7)
         has_more = rest.astype(np.bool_).view(np.uint8)
@@ -272,7 +280,8 @@ def _pad_varints(values: U64, width: int) -> U8:
     varints["high"] = moved
     values &= np.uint64((1 << 56) - 1)
 
-    # Move the halves of the 56 bits apart, then the quarters, then the eighths.
+    # Give each 7-bit digit its own byte. First move the upper 28 bits up by 4, then the upper 14 bits of each 32 by 2, and
+    # then the upper 7 bits of each 16 by 1.
     # Adding x * (2^shift - 1) replaces the masked bits x by x << shift.
     for mask, shift in (0x00FFFFFFF0000000, 4), (0x0FFFC0000FFFC000, 2), (0x3F803F803F803F80, 1):
         np.bitwise_and(values, np.uint64(mask), out=moved)
@@ -297,6 +306,7 @@ def _encode_strings(values: Any, bounds: I64) -> list[memoryview]:
     buffers: Any = [None, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data.data)]
     headers = pa.Array.from_buffers(pa.binary(), len(values), buffers)
 
+    # Joining each header with its string lays out all fields in one buffer, whose offsets give the columns' bounds.
     fields = pc.call_function("binary_join_element_wise", [headers, values.view(pa.binary()), b""])
     _, ends, joined = fields.buffers()
     return _split(joined, np.frombuffer(ends, np.int32)[bounds])

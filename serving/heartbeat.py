@@ -40,8 +40,11 @@ class ReplicaCounts:
 class ReplicaHeartbeat:
     """The state that a replica reports to the coordinator.
 
-    shards: The number of shards that it replicates. part: The partition of the embeddings that it serves to
-        peers at `rows_address`, or None if it holds all embeddings. http_url: Empty if HTTP is disabled.
+    process: A random ID of the replica's process, which changes at a restart.
+    shards: The number of shards that it replicates.
+    part: The partition of the embeddings that it serves to peers at `rows_address`, or None if it holds all embeddings.
+    deletions_version, withdrawals_version: The versions of those lists that the replica has applied.
+    http_url: Empty if HTTP is disabled.
     layer_requests: Increases whenever the replica needs large layers before their next regular sync.
     """
 
@@ -65,8 +68,10 @@ class ReplicaHeartbeat:
 class DesiredReplicaState:
     """The state that the coordinator wants a replica to be in.
 
-    publishing: If False, stop applying model updates, and serve `checkpoint` if given. stop: Shut down.
-    rows_at: Replica addresses by model partition. models: The models to serve, or None for no change.
+    publishing: If False, stop applying model updates, and serve `checkpoint` if given.
+    stop: Shut down.
+    rows_at: Replica addresses by model partition.
+    models: The models to serve, or None for no change.
     deletions: The deleted IDs, or None if the replica has them.
     other_checkpoints: Like `checkpoint`, for the models of other jobs, by name.
     withdrawals: The withdrawn items, or None for no change.

@@ -132,6 +132,7 @@ class Prediction:
                 "places or explore in the request"
             )
 
+        # The interval is symmetric in the log odds. The floor avoids a division by zero at a probability of 1.
         width = NormalDist().inv_cdf((1 + share) / 2) * self.deviations
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
         low = odds * np.exp(-width)
@@ -198,6 +199,7 @@ class ResponseWriter:
         return b"".join(parts)
 
     def _encode_version(self, prediction: Prediction) -> bytes:
+        """Serialize the version and the model's name. The name is cached too, because a writer serves one model."""
         version = prediction.version
         cached_version, encoded = self._cached_version
         if cached_version is not version:
@@ -254,6 +256,7 @@ def _decode_slate(choices: Sequence[pb.Choice]) -> Slate | None:
         candidates=np.array([choice.candidate for choice in choices], np.int64),
         scores=np.array([choice.score for choice in choices]),
         propensities=np.array([choice.propensity for choice in choices]),
+        # A response does not include these two.
         greedy=np.empty(0, np.bool_),
         greedy_scores=np.empty(0),
     )
@@ -327,7 +330,7 @@ def _decode_version(message: pb.ModelVersion) -> ModelVersion:
     return ModelVersion(
         model=message.model,
         shards=tuple(
-            ShardVersion(shard.shard, shard.generation, shard.epoch, shard.event_ts_us, 0)
+            ShardVersion(shard.shard, shard.generation, shard.epoch, shard.event_ts_us, sealed_us=0)
             for shard in message.shards
         ),
     )

@@ -33,8 +33,10 @@ class AwaitedReceipts(Generic[_Held]):
     """Responses whose impressions are not logged until the client confirms their use. Not thread-safe."""
 
     def __init__(self) -> None:
+        # The responses by receipt, oldest first.
         self._held: OrderedDict[str, _Awaited[_Held]] = OrderedDict()
-        # A slow server may get a receipt before it has computed the response.
+        # An ordered set of the receipts that were reported as unused before their response was ready, as happens on a slow
+        # server.
         self._unused: OrderedDict[str, None] = OrderedDict()
 
     def __len__(self) -> int:

@@ -65,6 +65,16 @@ class ReplicaProcess:
     The replica sends a heartbeat every `beat_s` seconds and gets its desired state in reply. If the
     coordinator or the shards are unreachable, it keeps serving the weights it has. Health checks report
     SERVING from when the model is loaded until the replica is told to stop.
+
+    Requests are answered by threads of this process (PredictServer), by one child process (SoleProcessServer), or by
+    several (MultiprocessServer).
+
+    The heartbeat thread applies the desired state, and hands the steps that may block to `_deletion_task` and
+    `_routing_task`. Once the replica has started, each of these fields has one writer, and other threads only read it:
+
+    - The heartbeat thread writes `_deletions`, `_desired_models`, `_polls_store` and `_is_coordinator_up`.
+    - The deletion task writes `_applied_deletions_version`.
+    - The thread that polls the store writes `_stored_deletions`.
     """
 
     def __init__(
@@ -94,12 +104,17 @@ class ReplicaProcess:
     ) -> None:
         """Create replica `number` for a job with `shards` shards.
 
-        specs: Returns the shard specs for any shard count. connect: Opens a connection to a shard leader.
-        store: The preferred source of base snapshots. node, node_ip: This machine's name and IP address.
-        checkpoints: The store from which to load a checkpoint while model updates are paused, if any.
-        notice_s: How long to keep serving after NOT_SERVING. any_port: Fall back to a free port.
+        specs: Returns the shard specs for any shard count.
+        connect: Opens a connection to a shard leader.
+        store: The preferred source of base snapshots.
+        node, node_ip: This machine's name and IP address.
+        checkpoints: The store, if any, from which to load a checkpoint while model updates are paused, and from which to
+            read withdrawals and deletions while no coordinator sends them.
+        notice_s: How long to keep serving after NOT_SERVING.
+        any_port: Whether to fall back to a free port.
         part: The partition of the embeddings to hold (default: all). It requires the credentials `access`.
-        name: The model's name in requests. impressions: Where to log the items shown.
+        name: The model's name in requests.
+        impressions: Where to log the items shown.
         """
         shard_specs = specs(shards)
         buckets = None if part is None else part.buckets
@@ -159,6 +174,7 @@ class ReplicaProcess:
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
+        # The instruction that `_models` received last, or None before the first.
         self._desired_models: ServedModels | None = None
 
         # `_deletions` is the newest known list. A polling thread puts the list from the store into
@@ -169,7 +185,9 @@ class ReplicaProcess:
         self._deletion_task = BackgroundTask("deletions")
         self._routing_task = BackgroundTask("routing table")
 
-        self._is_listening = self._is_withdrawn = False
+        self._is_listening = False
+        self._is_marked_not_ready = False
+        # This lock keeps listen() from starting the server after mark_not_ready().
         self._open_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
         self._fault: str | None = None
@@ -179,8 +197,9 @@ class ReplicaProcess:
         self._polls_store = False
         self._is_coordinator_up = True
 
+        # The heartbeat thread waits on this condition for the next two flags.
         self._changed = threading.Condition()
-        self._due = False  # whether a heartbeat was requested
+        self._is_heartbeat_requested = False
         self._stopping = False
         self._ended = threading.Event()
         self._thread = threading.Thread(
@@ -209,7 +228,7 @@ class ReplicaProcess:
     @property
     def is_serving(self) -> bool:
         """Whether the replica is listening, has loaded its model and is not shutting down."""
-        return self._is_listening and self.replica.ready and not self._is_withdrawn
+        return self._is_listening and self.replica.ready and not self._is_marked_not_ready
 
     @property
     def uses_child_processes(self) -> bool:
@@ -257,7 +276,7 @@ class ReplicaProcess:
         if isinstance(self.server, PredictServer | SoleProcessServer):
             self.server.warm_up()
         with self._open_lock:
-            if self.server is not None and not self._is_listening and not self._is_withdrawn:
+            if self.server is not None and not self._is_listening and not self._is_marked_not_ready:
                 self.server.start()
                 self._is_listening = True
         self.request_heartbeat()
@@ -275,7 +294,7 @@ class ReplicaProcess:
     def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks, but keep serving."""
         with self._open_lock:
-            self._is_withdrawn = True
+            self._is_marked_not_ready = True
         if self._exchange is not None:
             self._exchange.mark_not_ready()
         if self.server is not None:
@@ -308,6 +327,7 @@ class ReplicaProcess:
         # After the status, because this waits until a child process serves that model version.
         models = None if self._models is None else self._models.report()
         if models is not None and self._desired_models is not None:
+            # A deletion is confirmed only once every model has applied it.
             deletions_version = min(deletions_version, models.deletions_version)
 
         if isinstance(server, SoleProcessServer):
@@ -345,7 +365,10 @@ class ReplicaProcess:
         return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
 
     def _start_child_server(self) -> SoleProcessServer | None:
-        """Start the child process that serves, or return None if this replica has none."""
+        """Start the child process that serves, or return None if this replica has none.
+
+        If the child fails to start, the replica switches its settings to serving from threads, and this returns None.
+        """
         if not self._config.in_child:
             return None
         server = SoleProcessServer(
@@ -361,7 +384,9 @@ class ReplicaProcess:
         return server
 
     def _start_serving(self, server: AnyServer) -> None:
+        """Adopt the server, and start the heartbeats and the polling of the store."""
         self.server = server
+        # The rows are in shared memory only if a child process was meant to read them.
         expects_child_process = bool(shared_store_factories(self.replica.store_factories))
         if expects_child_process and isinstance(server, PredictServer):
             logger.warning("serving from threads, because %s", self._config.why_in_threads)
@@ -402,7 +427,7 @@ class ReplicaProcess:
     def _heartbeat_loop(self) -> None:
         while not self._stopping:
             desired = None if self.is_behind else self._send_heartbeat()
-            # A process that waits for the store's lease responds too, but has no shards.
+            # A coordinator that still waits for the store's lease responds too, but has no shards, and counts as absent.
             self._polls_store = desired is None or not desired.routing_table.shard_count
             self._apply_deletions(self._stored_deletions)
             if desired is not None:
@@ -410,15 +435,33 @@ class ReplicaProcess:
                     break
                 self._apply_desired_state(desired)
             with self._changed:
-                self._changed.wait_for(lambda: self._stopping or self._due, self._beat_s)
-                self._due = False
+                self._changed.wait_for(
+                    lambda: self._stopping or self._is_heartbeat_requested, self._beat_s
+                )
+                self._is_heartbeat_requested = False
         self._shut_down()
 
     def _apply_desired_state(self, desired: DesiredReplicaState) -> None:
         if self.withdrawals.update(desired.withdrawals):
             self.request_heartbeat()  # the coordinator waits for this confirmation
         self._apply_deletions(desired.deletions)
+        self._apply_desired_models(desired)
 
+        # After a restart, load no weights until the first deletions apply and a promoted live model has loaded.
+        awaits_deletions = self._deletions.version and not self._applied_deletions_version
+        if self.replica.ready or not (awaits_deletions or self.is_loading_external_model):
+            follow = partial(
+                self.replication.set_routing_table,
+                desired.routing_table,
+                publishing=desired.publishing,
+                checkpoint=desired.checkpoint,
+            )
+            self._routing_task.submit(follow)
+        if self._exchange is not None:
+            self._exchange.set_peers(desired.rows_at, publishing=desired.publishing)
+
+    def _apply_desired_models(self, desired: DesiredReplicaState) -> None:
+        """Tell the server which models to serve, if they have changed, or if a hold has begun, changed or ended."""
         models = self._models
         # `desired.models` is None if the models are unchanged. `held` is None while updates flow, and otherwise has
         # the checkpoints that other jobs' models must serve.
@@ -430,17 +473,8 @@ class ReplicaProcess:
                 self._desired_models = replace(wanted, held=held, deletions=self._deletions)
                 models.set_desired_models(self._desired_models)
 
-        # After a restart, load no weights until the first deletions apply and a promoted live model has loaded.
-        awaits_deletions = self._deletions.version and not self._applied_deletions_version
-        if self.replica.ready or not (awaits_deletions or self.is_loading_external_model):
-            follow = partial(self.replication.set_routing_table, desired.routing_table)
-            self._routing_task.submit(
-                partial(follow, publishing=desired.publishing, checkpoint=desired.checkpoint)
-            )
-        if self._exchange is not None:
-            self._exchange.set_peers(desired.rows_at, publishing=desired.publishing)
-
     def _apply_deletions(self, deletions: Deletions | None) -> None:
+        """Adopt a list of deletions if it is newer, and have the deletion task apply the newest list unless it has."""
         if deletions is not None and deletions.version > self._deletions.version:
             self._deletions = deletions
             if self._models is not None and self._desired_models is not None:
@@ -450,6 +484,7 @@ class ReplicaProcess:
             self._deletion_task.submit(partial(self._forget, self._deletions))
 
     def _forget(self, deletions: Deletions) -> None:
+        """Remove the deleted IDs from the replica. The deletion task runs this."""
         if deletions.version > self._applied_deletions_version:
             self.replica.forget(self._predictor.spec, deletions)
             self._applied_deletions_version = deletions.version
@@ -484,7 +519,7 @@ class ReplicaProcess:
         self.mark_not_ready()  # 1
         if self.server is not None:
             if self.replica.ready:
-                threading.Event().wait(self._notice_s)
+                threading.Event().wait(self._notice_s)  # nobody sets this event, so this sleeps
             self.server.stop()  # 2
         if self._exchange is not None:
             self._exchange.stop()  # 2
@@ -496,5 +531,5 @@ class ReplicaProcess:
     def request_heartbeat(self) -> None:
         """Send a heartbeat now, to fetch the coordinator's latest instructions. Thread-safe."""
         with self._changed:
-            self._due = True
+            self._is_heartbeat_requested = True
             self._changed.notify_all()

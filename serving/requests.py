@@ -72,6 +72,7 @@ def compact_request(
     A columnar request takes a tenth of the time to build. Raises like row_wise_request().
     """
     if _are_dicts_of_one_size(candidates):
+        # The type `object` makes columnar_request() look at the types of the values.
         columns = (((name, object), [*map(itemgetter(name), candidates)]) for name in candidates[0])
         with suppress(KeyError):  # the candidates have different features
             if request := columnar_request(context, columns):
@@ -99,6 +100,7 @@ def columnar_request(
         request.packed.MergeFromString(_serialize_context(context, keep_empty=False))
         for (name, kind), values in columns:
             types: set[type] = {kind} if kind in TRUSTED_TYPES else set(map(type, values))
+            # A row-wise request would omit a feature that no candidate has. The first test only saves time.
             if types.isdisjoint(_FIELDS) and all(map(_is_absent, values)):
                 continue
 
@@ -115,7 +117,7 @@ def _changes_missing_values(column: pb.Column, values: Sequence[Any], types: set
     """Return whether the function of a computed column would see other missing values than in a row-wise request."""
     if float in types and column.HasField("strings"):
         return True  # NaN among strings becomes an empty string
-    # None among scalars becomes an empty list.
+    # None among scalars becomes an empty list. The column then has lengths, although no value is a nonempty list.
     return bool(column.lengths) and not any(
         type(value) in _LISTS and len(value) for value in values
     )
@@ -133,7 +135,7 @@ def row_wise_request(
             "candidates must be a list of mappings; wrap a single candidate in a list"
         )
     request = pb.PredictRequest()
-    _fill_features(request.context, context, None)
+    _fill_features(request.context, context, candidate=None)
     for index, candidate in enumerate(candidates):
         _fill_features(request.candidates.add().features, candidate, index)
     return request
@@ -187,7 +189,7 @@ def serialize_packed(
                 head = tail = b""
                 body = column.SerializeToString()
         except (TypeError, UnicodeError) as error:
-            raise _value_error(name, python_values, error, None) from error
+            raise _value_error(name, python_values, error, candidate=None) from error
         parts += field_header(_CANDIDATES, len(head) + len(body) + len(tail)), head, body, tail
 
     header = field_header(pb.PredictRequest.PACKED_FIELD_NUMBER, sum(map(len, parts)))
@@ -200,7 +202,10 @@ def _serialize_name(name: str) -> bytes:
 
 
 def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes:
-    """Return a PackedFeatures message with a column for each value but None. Raises FeatureValueError."""
+    """Return a PackedFeatures message with a column for each value but None. Raises FeatureValueError.
+
+    keep_empty: Whether an empty list gets a column, instead of being omitted as in a row-wise request.
+    """
     # Creating a message takes longer than serializing it, so all integer columns use the same one.
     ints = pb.Ints()
     integers = ints.values
@@ -211,14 +216,14 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
         value = original if is_plain else _to_python(original)
         kind = type(value)
         try:
-            # A float and any number of integers are common, so they need no Column message.
+            # A float, an integer and a list of integers are common, so they are written without a Column message.
             if kind is float:
                 body = _ONE_NUMBER + struct.pack("<d", value)
                 parts += _context_header(name, _NUMBERS, len(body), None), body
                 continue
 
             values = value if kind is list else (value,)
-            length = len(value) if kind is list else None
+            length = len(value) if kind is list else None  # None for a scalar
             if kind is int or (length and set(map(type, values)) == {int}):
                 try:
                     integers[:] = values
@@ -229,13 +234,14 @@ def _serialize_context(context: Mapping[str, Any], *, keep_empty: bool) -> bytes
                     parts += _context_header(name, _INTS, len(body), length), body
                     continue
 
-            if value is not None and (length != 0 or keep_empty):
+            is_omitted = value is None or (length == 0 and not keep_empty)
+            if not is_omitted:
                 column = pb.Column(name=name, lengths=None if length is None else [length])
                 _fill_values(column, values, set(map(type, values)))
                 body = column.SerializeToString()
                 parts += field_header(_CONTEXT, len(body)), body
         except (TypeError, UnicodeError) as error:
-            raise _value_error(name, value, error, None) from error
+            raise _value_error(name, value, error, candidate=None) from error
     return b"".join(parts)
 
 
@@ -276,7 +282,10 @@ def _fill_values(message: pb.Column | pb.Value, values: Sequence[Any], types: se
 def _fill_features(
     messages: Mapping[str, pb.Value], features: Mapping[str, Any], candidate: int | None
 ) -> None:
-    """Add one example's features to a protobuf map. Raises FeatureValueError."""
+    """Add one example's features to a protobuf map. Raises FeatureValueError.
+
+    candidate: The example's index for error messages, or None for the context.
+    """
     for name, original in features.items():
         if field := _FIELDS.get(type(original)):
             try:

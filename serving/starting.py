@@ -67,7 +67,8 @@ def start_with_port_fallback(
     try:
         return start_server(predictor, clock, config, impressions)
     except ServerStartError as error:
-        if not any(port for _, port in config.ports.values()):
+        has_fixed_port = any(port != 0 for _, port in config.ports.values())
+        if not has_fixed_port:
             raise
         logger.warning("%s; using a free port instead", error)
         return start_server(predictor, clock, config.with_free_ports, impressions)

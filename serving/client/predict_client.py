@@ -224,6 +224,7 @@ class PredictClient(ServiceClient):
         request_id: str,
         timeout_s: float | None,
     ) -> Any:
+        """Set the fields that Predict and Recommend requests share, send the request, and return the response."""
         request.model = model
         request.request_id = request_id
         if event_ts_us is not None:

@@ -41,7 +41,10 @@ class ReceiptSender:
         self._pause_s = RECEIPT_PAUSE_S
         self._prefix = uuid.uuid4().hex
         self._numbers = count()
-        self._has_request_ids = self._accepts_receipts = True
+        # There are two signs that the server logs impressions: its responses have request IDs, and its replies to reports
+        # say so. Both are assumed until the server shows otherwise. Any thread may set them, and the last write wins.
+        self._has_request_ids = True
+        self._accepts_receipts = True
         # Each entry is a receipt, and whether its response was used. Only the sending thread pops entries.
         self._queue: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
         self._added = threading.Event()
@@ -68,7 +71,7 @@ class ReceiptSender:
         if not self._has_request_ids:
             return
         self._queue.append((receipt, used))
-        if not self._added.is_set():
+        if not self._added.is_set():  # set() takes a lock, which most calls can avoid
             self._added.set()
 
         if self._thread is None:
@@ -97,6 +100,7 @@ class ReceiptSender:
                     self._closed.wait(self._pause_s)
 
     def _send_batch(self, batch: list[tuple[str, bool]]) -> None:
+        """Send one report, and retry for up to _RETRY_S. After that, the batch is dropped."""
         request = pb.ReportRequest(
             used=[receipt for receipt, used in batch if used],
             unused=[receipt for receipt, used in batch if not used],

@@ -22,7 +22,9 @@ class ServerList:
 
     targets: One or more host:port addresses (a list or comma-separated), or a function that returns them,
         which a background thread calls every refresh_s and on refresh().
-    connect: Creates a target's Upstream. Raises ConfigError if the list of targets is empty.
+    connect: Creates a target's Upstream.
+
+    The constructor raises ConfigError if a fixed list of targets is empty.
     """
 
     def __init__(
@@ -39,8 +41,10 @@ class ServerList:
         self._refreshes_requested = 0
         self._refreshes_done = 0
         self._closed = False
+        # The tuple is replaced as a whole under `_changed`, so readers need no lock.
         self._servers: tuple[Upstream, ...] = ()
         self._source: Callable[[], Sequence[str]] | None = None
+        # The error of the last call of `_source`, or None if that succeeded.
         self.fault: str | None = None
 
         if callable(targets):

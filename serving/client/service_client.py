@@ -1,4 +1,9 @@
-"""A client for a gRPC service with several servers, with retries and hedging."""
+"""A client for a gRPC service with several servers, with retries and hedging.
+
+To *hedge* a request is to send it to a second server too, if the first is slow. The first response wins.
+FAILOVER_ERRORS are the errors after which another server may succeed: it is unreachable, timed out or overloaded. Any
+other error ends the request at once.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,8 @@ if TYPE_CHECKING:
 
 # The longest wait for an unconnected server if there are others. A dead machine never responds at all.
 _CONNECT_S = 1.0
+# The shortest wait for such a server, unless the deadline is sooner.
+_LEAST_CONNECT_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +88,11 @@ class RetryBudget:
 
 @dataclass(frozen=True, slots=True)
 class InFlightCall:
-    """A request in flight, with its gRPC future (None if no server is known) and the servers to try next."""
+    """A request in flight.
+
+    call, server: Its gRPC future and the server that got it. Both are None if no server could take the request.
+    others: The servers to try next.
+    """
 
     method: str
     request: object
@@ -159,8 +170,12 @@ class ServiceClient(CloseOnExit):
     def _try_each_server(self, method: str, request: object, deadline_s: float) -> Any:
         """Try all servers in rounds with a random backoff, and return the first response or raise the last failure.
 
-        Retries end at the deadline, at the limit of rounds unless the server list is outdated, or if a server is
-        overloaded and the retry budget is spent.
+        Retries end in any of these cases:
+
+        - The deadline has passed, or would pass during the backoff.
+        - The limit of rounds is reached, and the server list is not outdated.
+        - A server is overloaded, and the retry budget is spent.
+        - The client is closed.
         """
         rounds = 0
         while True:
@@ -190,9 +205,11 @@ class ServiceClient(CloseOnExit):
                 is_outdated |= self._servers.is_outdated
 
             wait_s = self._rng.uniform(0.0, self._retry.max_delay_s(rounds))
-            is_last = rounds >= self._retry.rounds and not is_outdated
-            is_last |= wait_s >= self._remaining_s(deadline_s)
-            if is_last or (is_any_busy and not self._budget.try_spend()):
+            is_out_of_rounds = rounds >= self._retry.rounds and not is_outdated
+            is_out_of_time = wait_s >= self._remaining_s(deadline_s)
+            if is_out_of_rounds or is_out_of_time:
+                raise failure
+            if is_any_busy and not self._budget.try_spend():
                 raise failure
             is_closed = self._closed.wait(wait_s)
             if is_closed:
@@ -219,13 +236,14 @@ class ServiceClient(CloseOnExit):
         """Return the timeout for one attempt on a server."""
         left_s = self._remaining_s(deadline_s)
         if not server.is_connected and len(self._servers) > 1:
-            # Leave half of the time for the other servers, but allow at least 10 ms if that much is left.
-            left_s = min(left_s, max(left_s / 2, 0.01), _CONNECT_S)
+            # Leave half of the time for the other servers.
+            left_s = min(left_s, max(left_s / 2, _LEAST_CONNECT_S), _CONNECT_S)
         return left_s
 
     def _wait_with_hedging(self, begun: InFlightCall, hedge_after_s: float) -> Any:
         """Wait for a request in flight, and also send it to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
+        # The server of each call. Every call is finished below, which cancels a loser and reports it as unused.
         requested = {begun.call: begun.server}
         winner = None
         try:
@@ -238,7 +256,10 @@ class ServiceClient(CloseOnExit):
     def _first_response(
         self, begun: InFlightCall, hedge_after_s: float, requested: dict[Any, Upstream]
     ) -> tuple[Any, Any]:
-        """Return the first call that succeeds, and its response. Add the hedged calls to `requested`."""
+        """Return the first call that succeeds, and its response. Add the hedged call to `requested`.
+
+        If all calls fail, this raises the last failure. A call that fails before the hedging delay is not hedged.
+        """
         done: queue.SimpleQueue[Any] = queue.SimpleQueue()
         begun.call.add_done_callback(done.put)
         failure: PredictError | None = None

@@ -146,15 +146,20 @@ class Upstream:
         }
 
         self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
-        # The receipts of the calls of begin_request() that are not settled yet.
+        # The receipt of each call from begin_request(), until finish_request() reports it.
         self._unsettled: dict[Any, str | None] = {}
 
-        self._lock = threading.Lock()
+        # The health thread and the request threads write the next three without a lock. They only steer the choice of a
+        # server and its timeout, so a lost update is harmless.
         # Whether the server was connected and SERVING at the last health update.
         self.is_connected = False
         # A failed server is avoided until it reports SERVING. `_skipped_until_s` avoids it for a limited time.
         self._has_failed = False
         self._skipped_until_s: float | None = None
+
+        # `_lock` guards the next three. A retired server closes once no request is in flight, and a closed one takes no
+        # new requests. `_closing` stops the health thread.
+        self._lock = threading.Lock()
         self._in_flight = 0
         self._retired = False
         self._closed = False
@@ -219,17 +224,17 @@ class Upstream:
             metadata = (*metadata, (RECEIPT_KEY, receipt))
         return receipt, metadata
 
-    def _send_receipt(self, receipt: str | None, used: Any) -> None:
-        """Queue a report of whether a response was used. `used` is the response, or None if unused."""
+    def _send_receipt(self, receipt: str | None, response: Any) -> None:
+        """Queue a report of whether a response was used. `response` is None if the client did not use one."""
         if self._receipts is None:
             return
         # A request ID shows that the server logs impressions. A Recommend response counts only if it has items.
-        if isinstance(used, pb.PredictResponse):
-            self._receipts.record_response(used.request_id)
-        elif used is not None and used.items:
-            self._receipts.record_response(used.prediction.request_id)
+        if isinstance(response, pb.PredictResponse):
+            self._receipts.record_response(response.request_id)
+        elif response is not None and response.items:
+            self._receipts.record_response(response.prediction.request_id)
         if receipt is not None:
-            self._receipts.send(receipt, used=used is not None)
+            self._receipts.send(receipt, used=response is not None)
 
     def translate_error(self, error: grpc.RpcError) -> PredictError:
         """Convert a gRPC error to a PredictError, and temporarily avoid a server that did not respond."""
@@ -248,6 +253,7 @@ class Upstream:
             kind = TooLargeError
 
         if kind is BusyError:
+            # This never shortens a longer avoidance.
             busy_until_s = self._clock.monotonic_s() + _BUSY_S
             self._skipped_until_s = max(self._skipped_until_s or busy_until_s, busy_until_s)
         elif kind in FAILOVER_ERRORS:
@@ -265,14 +271,15 @@ class Upstream:
 
     def mark_unavailable(self) -> None:
         """Avoid this server for a second, or until its next successful health check if it is not serving."""
-        self._has_failed |= not self.is_connected
+        self._has_failed |= not self.is_connected  # a connected server would send no new SERVING
         self._skipped_until_s = self._clock.monotonic_s() + _AVOID_S
 
     def retire(self) -> None:
         """Close the connection once the requests in flight have finished."""
         with self._lock:
             self._retired = True
-            is_idle = self._closed = self._in_flight == 0
+            is_idle = self._in_flight == 0
+            self._closed = is_idle
         if is_idle:
             self.close()
 
@@ -286,6 +293,7 @@ class Upstream:
         self._channel.close()
 
     def _begin_request(self) -> None:
+        """Count a request as in flight. Raises NoReplicaError if the connection is closed."""
         with self._lock:
             if self._closed:
                 raise NoReplicaError(
@@ -294,6 +302,7 @@ class Upstream:
             self._in_flight += 1
 
     def _end_request(self) -> None:
+        """Count a request as finished, and close a retired connection after its last one."""
         with self._lock:
             self._in_flight -= 1
             is_over = self._retired and self._in_flight == 0

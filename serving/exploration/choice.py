@@ -26,7 +26,8 @@ def choose_slate(
     """Choose a slate of distinct items. Raises BadRequestError if the model does not support the policy.
 
     scores: float32[n], the candidates' logits if `are_logits`, and otherwise their predictions.
-    deviations: float64[n], the field `own` of their Uncertainty, or None if the model has no estimates.
+    deviations: float64[n], the standard deviations from the features that differ between candidates (Uncertainty.own), or
+        None if the model has no estimates.
     """
     explore, request_id, random_share, items = wanted
     if explore.policy.needs_deviations and not are_logits:
@@ -42,7 +43,7 @@ def choose_slate(
 
     if deviations is None:
         deviations = np.zeros(len(scores))
-    if items is None or len(set(items.tolist())) == len(items):
+    if items is None or len(set(items.tolist())) == len(items):  # no item is repeated
         return sample_slate(
             explore,
             scores.astype(np.float64),
@@ -65,6 +66,7 @@ def _best_candidate_of_each_item(explore: Explore, items: U64, scores: F32, devi
     Only an item's most promising candidate competes, so its propensity is also that of the item.
     Candidates without an item all compete.
     """
+    # A candidate's promise is its score, plus one standard deviation if the policy uses them.
     bonuses = deviations * explore.policy.needs_deviations
     best_first = np.argsort(-scores - bonuses, kind="stable")
 
@@ -75,6 +77,7 @@ def _best_candidate_of_each_item(explore: Explore, items: U64, scores: F32, devi
     keys = np.column_stack([items.view(np.int64), variants])[best_first]
     _, first_of_each_key = np.unique(keys, axis=0, return_index=True)
 
+    # This mask is in the order of `best_first`. It starts with the candidates that have no item.
     is_kept = (items[best_first] & np.uint64(IDENTITY_MASK)) == MISSING_IDENTITY
     is_kept[first_of_each_key] = True
     return np.sort(best_first[is_kept])

@@ -131,10 +131,13 @@ class SlateRequest(NamedTuple):
 class Slate:
     """The k candidates chosen to be shown, in display order. All arrays have length k.
 
-    `candidates` holds their distinct indices in the request, and `scores` the scores that ranked them.
-    `propensities` holds each choice's probability, given the earlier choices. `greedy_scores` holds the best
-    prediction still available at each position, and `greedy` whether it was chosen. `is_random` tells
-    whether the request fell into `serve.random_share`. Clients get none of these three.
+    Attributes:
+        candidates: Their distinct indices in the request.
+        scores: The scores that ranked them.
+        propensities: Each choice's probability, given the earlier choices.
+        greedy: Whether each position got the best prediction that was still available. Empty in a client.
+        greedy_scores: That best prediction, for each position. Empty in a client.
+        is_random: Whether the request fell into `serve.random_share`. False in a client.
     """
 
     candidates: I64
@@ -174,7 +177,15 @@ def sample_slate(
     # `chosen` stays None if fill_slate() is to draw the slate.
     chosen = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
 
-    # One kernel evaluates all policies as special cases of Optimistic. Two of them draw their slates here.
+    # fill_slate() treats every policy as a special case of Optimistic, with these four parameters:
+    #
+    #   policy          the slate is drawn by       the propensities come from
+    #   Optimistic      fill_slate()                fill_slate()
+    #   Ucb             fill_slate()                fill_slate()
+    #   EpsilonGreedy   _choose_epsilon_greedy()    fill_slate(), which also draws if epsilon is 0
+    #   Thompson        _choose_thompson()          win_chances()
+    #
+    # A random slate is already drawn, but still needs the policy's propensities.
     bonus = temperature = greedy_share = uniform_share = 0.0
     samples = None
     match policy:
@@ -201,10 +212,10 @@ def sample_slate(
         seed = _ALREADY_CHOSEN
     rule = np.array([bonus, temperature, greedy_share, uniform_share])
     greedy = np.empty(k, np.bool_)
-    # This receives k scores, k greedy scores and k propensities. The rest is scratch memory.
+    # The layout is: k scores | k greedy scores | k propensities | n values of scratch memory.
     out = np.zeros(3 * k + n)
     fill_slate(logits, deviations, rule, seed, chosen, greedy, out)
-    scores = out[: 2 * k]
+    scores = out[: 2 * k]  # both kinds, so that one call converts them to probabilities
     propensities = out[2 * k : 3 * k]
 
     if samples is not None:
@@ -217,7 +228,8 @@ def sample_slate(
         _mix_in_uniform(propensities, n, random_share)
     if are_logits:
         to_probabilities(scores)
-    return Slate(chosen, scores[:k], propensities, greedy, scores[k:], is_random)
+    greedy_scores = scores[k:]
+    return Slate(chosen, scores[:k], propensities, greedy, greedy_scores, is_random)
 
 
 def _mix_in_uniform(propensities: F64, n: int, share: float) -> None:
@@ -238,13 +250,14 @@ def _choose_thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[
     # Each position needs a sample for every candidate, and one kernel call should handle about BRIEF samples.
     at_once = BRIEF // len(remaining) + 1
     for place in range(0, k, at_once):
-        part = chosen[place : place + at_once]
+        part = chosen[place : place + at_once]  # a view, which the kernel fills
         noise = draws.standard_normal(len(part) * len(remaining))
         take_best_samples(remaining, deviations, noise, part, samples[place:])
     return chosen, samples
 
 
 def _choose_epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
+    """Return the candidates that epsilon-greedy chooses. A logit of -inf in `remaining` marks a chosen one."""
     draws = np.random.default_rng(xxhash.xxh3_64_intdigest(key))
     remaining = logits.copy()
     chosen = np.empty(k, np.int64)

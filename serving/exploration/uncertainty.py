@@ -35,7 +35,11 @@ _NO_FACTORS = np.empty(0, np.float32)
 
 
 class Uncertainty(NamedTuple):
-    """The standard deviations of n log odds: in total, and from only the features that vary by example."""
+    """The standard deviations of n log odds.
+
+    deviations: From all features.
+    own: From only the features that vary by example. Only this part can change the order of the candidates.
+    """
 
     deviations: F64
     own: F64
@@ -76,6 +80,7 @@ def candidates_uncertainty(
 
     gains = _step_size_gains(candidates.dense, len(fields))
     uncertainty = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
+    # A pooling code says how a field's list is combined, such as by a sum or a mean.
     if candidates.lists is None:
         # Present each ID to the kernel as a list of one.
         places = candidates.places
@@ -141,18 +146,20 @@ def estimate_uncertainty(
         places = lookup.inverse[field.name]
         offsets = inputs.batch.columns[field.name].offsets
         variance = (1 + gain) * variances[field.table][places]
+        row_keys = places  # these are compared to find out whether the field varies by example
         if field.weighted:
             factors = field.id_factors(inputs.batch.columns[field.name])
             variance *= factors**2
             # Examples have the same list only if its IDs and their weights are the same.
-            places = (places << 32) | factors.view(np.uint32)
+            row_keys = (places << 32) | factors.view(np.uint32)
         if offsets is not None:
             # Sum each example's list. Pooling divides the weights, so it divides their variance by the square.
-            sums = np.diff(np.append(0.0, variance.cumsum())[offsets])
+            prefix_sums = np.append(0.0, variance.cumsum())
+            sums = np.diff(prefix_sums[offsets])
             variance = sums / field.pooling_divisors(np.diff(offsets)) ** 2
 
         total += variance
-        if not has_identical_rows(places, offsets, n):
+        if not has_identical_rows(row_keys, offsets, n):
             varying += variance
     return Uncertainty(np.sqrt(total), np.sqrt(varying))
 
@@ -170,9 +177,12 @@ def _prior_variance(factory: StoreFactory, fields: int) -> float:
 
 
 def has_identical_rows(places: I64, offsets: I64 | None, n: int) -> bool:
-    """Return whether all examples have the same rows for a field."""
+    """Return whether all examples have the same rows for a field.
+
+    Example i of n has places[offsets[i]:offsets[i + 1]], or only places[i] if `offsets` is None.
+    """
     if offsets is None:
-        return places[1:].tobytes() == places[:-1].tobytes()
+        return places[1:].tobytes() == places[:-1].tobytes()  # each entry equals the one before it
     length = len(places) // n
     return bool(
         (np.diff(offsets) == length).all() and (places.reshape(n, length) == places[:length]).all()

@@ -1,6 +1,12 @@
 """Kernels that compute feature IDs and dense inputs from a request's cells (serving.kernels.wire).
 
 They flag each feature that has an unusual or invalid value. The caller then runs that feature's own code.
+
+A *cell* c holds one value or a list. kinds[c] is its type, and words[c] is an integer, the bits of a float64, or the range
+begin << 32 | end. For a string, that is a range of bytes in `body`, and for a list, a range of cells. A column's cell for
+candidate i is firsts[column] + i if varies[column], and otherwise firsts[column].
+
+A feature ID is slot << 48 | *identity*, in which the identity stands for the value. A *gap* is the ID of a missing value.
 """
 
 from __future__ import annotations
@@ -18,11 +24,11 @@ from trilith.serving.kernels.wire import BOOLEAN, INTEGER, LIST, LOW_HALF, NOTHI
 
 TRANSFORMS = ("none", "log1p", "signed_log1p", "sqrt")
 NO_SEPARATOR = NO_COLUMN = NO_PADDING = -1
-# The columns of an IdRule.
+# The positions of the fields of IdRule, in whose order they must stay.
 _COLUMN, _FIELD, _SLOT, _SEPARATOR, _LONGEST, _WEIGHTS, _LAST, _REVERSES, _PADDING, _GAPS = range(
     10
 )
-# The index of the missing value in `identities`. False and true precede it, and its integer markers follow it.
+# `identities` holds the identities of false, of true, of the missing value, and then of the integers that count as missing.
 _MISSING = 2
 _SPACE = 0x20
 # As in model.features.numeric: fixed scaling rejects inputs beyond _LARGEST, learned scaling clips values at
@@ -43,8 +49,17 @@ _SLOT_SHIFT = 48
 class IdRule(NamedTuple):
     """A feature's settings for cells_to_fids().
 
-    longest: The longest valid list, or 0 for a single ID. weights: The column of the weights.
-    The remaining fields are those of IdSequence, with the identity of `padding`. `last` is 0 for other kinds.
+    column: The request's column. field: The model's field.
+    separator: The byte at which a string is split into a list.
+    longest: The longest valid list, or 0 for a single ID.
+    weights: The column of the weights.
+
+    The remaining fields are those of IdSequence:
+
+    last: The number of entries to keep, or 0 for other kinds of features.
+    oldest_first: Whether the list is reversed before it is cut.
+    padding: The identity that is removed before the list is cut.
+    keeps_gaps: Whether missing values keep their places in the result.
     """
 
     column: int
@@ -63,7 +78,8 @@ class IdRule(NamedTuple):
 def _next_part(body: U8, at: Int, end: Int, separator: Int) -> tuple[Int, Int, Int, bool]:
     """Return the trimmed range of a string's first value, the start of the next, and whether it is unusual.
 
-    Brackets may enclose a list, and control characters and some ranges of Unicode may be whitespace.
+    A value is unusual if it has an opening bracket, which may enclose a list, or a character that may be whitespace: a
+    control character, or one from some ranges of Unicode.
     """
     begin = at
     is_unusual = False
@@ -97,7 +113,9 @@ def _scalar_identity(kind: Int, word: Int, identities: U64) -> tuple[np.uint64, 
     number = np.int64(word).view(np.float64)
     if kind == NUMBER and abs(number) < 2.0**53 and number == np.int64(number):
         return integer_identity(np.uint64(np.int64(number))), False
-    return identities[_MISSING], bool(kind == NUMBER and number == number)
+    return identities[_MISSING], bool(
+        kind == NUMBER and number == number
+    )  # NaN differs from itself
 
 
 @inlined
@@ -155,6 +173,7 @@ def _select_entries(
     rule: I64, gap: np.uint64, fids: U64, weights: F32, begin: Int, end: Int
 ) -> Int:
     """Reduce a list that still has its missing values as IdSequence.extract() does, and return its new end."""
+    # A list of a single missing value is empty.
     if end - begin == 1 and fids[begin] == gap:
         return begin
 
@@ -193,19 +212,26 @@ def cells_to_fids(
 ) -> tuple[Int, Int, Int]:
     """Fill the arrays of a FieldIds, and return its numbers of shared fields, IDs and unusual features.
 
+    An *entry* is one ID or one list of IDs. A shared field has one entry, and any other field has one for each of the
+    `size` candidates.
+
     rules: An IdRule for each feature.
     aliases: See texts_to_fids().
+    order: Receives the fields in the order of their entries, with the shared ones first.
+    offsets: Entry e gets fids[offsets[e]:offsets[e + 1]]. offsets[0] is not written. Empty if no feature needs offsets.
+    weights: Receives the weights of weighted lists, at the indices of their IDs. Empty if no feature needs them.
     unusual: Receives indices of `rules`.
-    offsets, weights: Empty if no feature needs them.
     """
     thread = release_gil_if(len(words) > BRIEF)
     fid_count: Int = np.int64(0)
+    # These count the fields, the shared fields, the entries and the unusual features that have been written.
     fields = shared = entries = flagged = 0
+    # Without lists and without integers that count as missing, every integer cell simply becomes one ID.
     is_plain = len(offsets) == 0 and len(identities) == _MISSING + 1
 
     # The first pass writes the features that all candidates share, and the second pass the others.
     for per_candidate in range(2):
-        shared = fields
+        shared = fields  # the second pass sets the final value
         for feature in range(len(rules)):
             rule = rules[feature]
             column = rule[_COLUMN]
@@ -219,6 +245,7 @@ def cells_to_fids(
             prefix = np.uint64(rule[_SLOT] << _SLOT_SHIFT)
             is_list = longest > 0
             weight_column = rule[_WEIGHTS]
+            # It is unusual if only one of a list and its weights differs between the candidates.
             is_unusual = weight_column != NO_COLUMN and varies[weight_column] != per_candidate
             # Missing values keep their places until weights are matched and a sequence is cut.
             is_positional = weight_column != NO_COLUMN or rule[_LAST] > 0
@@ -259,6 +286,7 @@ def cells_to_fids(
                                 body, begin, end, separator
                             )
                             is_unusual |= is_unusual_value
+                        # With a prefix of 0, this returns the bare identity.
                         identity, is_unusual_value = fid_of_text(
                             body, begin, end, np.uint64(0), identities[_MISSING], aliases
                         )
@@ -335,7 +363,8 @@ def cells_to_inputs(
                 is_usual &= rules[feature, _IS_REQUIRED] == 0
                 continue
 
-            # Round, clip, transform and scale the value. A result of NaN fails the last check.
+            # Round, clip, transform and scale the value. A result of NaN fails the last check. The rounding is to float32,
+            # but not from 2^24 on, where that would change integers.
             x = np.float64(np.float32(x)) if rules[feature, _ROUNDS] and abs(x) < 2.0**24 else x
             if is_learned and _CLIP < abs(x) < math.inf:
                 x = np.float64(math.copysign(_CLIP, x))

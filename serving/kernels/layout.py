@@ -8,7 +8,9 @@ ID's home line and stops at the first line with a never-used entry, whose value 
 bits) | hash tag (16) | storage slot (32). Slot 0 marks a removed ID.
 
 The index is double-buffered in two areas, so that a larger index can be built during reads. header[INDEX]
-holds the active area and its line count in a single word.
+holds the active area and its line count in a single word, which the kernels call `word`.
+
+A *slot* is a row's position in the storage, and not the slot of a feature. A *place* is the position of an index entry.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ GENERATIONS = 1 << 23  # so that the word is never negative
 
 KEY_WORDS = 2
 
+# The parts of an index entry, which is version << 48 | tag << 32 | slot.
 TAG_BITS = np.uint64(0xFFFF_0000_0000)
 REMOVED = np.uint64(1 << 48)  # an entry whose fid was removed: no tag, no slot
 _SLOT_BITS = np.uint64(0xFFFF_FFFF)
@@ -98,7 +101,10 @@ def hash_fid(arrays: RowArrays, fid: np.uint64) -> np.uint64:
 
 @inlined
 def home_line(mixed: np.uint64, lines: Int) -> Int:
-    """Return the hash table bucket in which the search for a key starts, given its hash (Lemire 2019)."""
+    """Return the line in which the search for a key starts, given its hash.
+
+    The low 32 bits of the hash are scaled to [0, lines), which needs no division (Lemire 2019).
+    """
     return np.int64(((mixed & _SLOT_BITS) * np.uint64(lines)) >> _SHIFT_32)
 
 

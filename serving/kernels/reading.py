@@ -5,6 +5,10 @@ writers never modify a row that the index references. Otherwise the reader retri
 numbers wrap after 2^16 writes, so the reader also retries if too many writes happen during its read.
 
 Readers write no shared state, so a crashed reader blocks no other process.
+
+The index consists of *lines* of PLACES entries (serving.kernels.layout). A *place* is an entry's offset in
+`arrays.entries`. An entry holds a version, a *tag* of 16 hash bits, and the *slot* in which the row is stored. `word` is
+header[INDEX], which selects the active one of two index *areas*, and holds its number of lines.
 """
 
 from __future__ import annotations
@@ -53,14 +57,16 @@ from trilith.serving.kernels.row_values import (
 
 # Fids per pipeline group; see ps.kernels.lookup.
 GROUP = 32
+# The ring buffers hold the three groups in the pipeline, rounded up to a power of two so that _WRAP is a mask.
 RING = 4 * GROUP
 HOMES = RING + GROUP  # the ring, then the fids of one group that stage 2 has not yet found
 _WRAP = RING - 1
 _STAGES = 3
-# Versions repeat after 2^16 writes.
+# Versions repeat after 2^16 writes. A read that overlaps half as many is repeated.
 _MOST_WRITES = 1 << 15
 _WORDS_PER_LINE = 16
 _NO_ENTRY = np.uint64(0)
+# A bit above those of a line's places. It gives lowest_bit() a result even if nothing matches.
 _NO_PLACE = 1 << PLACES
 _PLACE_MASK = PLACES - 1
 
@@ -83,7 +89,7 @@ def _read_slot(
     out: F32,
     at: Int,
 ) -> Int:
-    """Copy an embedding row, and return whether the copy is valid, expired or changed while being read."""
+    """Copy the row that `entry` references to out[at:], and return _READ, _OVERDUE, _OTHER or _CHANGED."""
     slot = entry_slot(entry)
     result = _OTHER
     if slot_fid(arrays, form, slot) == fid:
@@ -119,7 +125,7 @@ def _read_row(
         hits = matches & ANY_PLACE
         while hits != 0:
             place = begin + lowest_bit(hits)
-            hits &= hits - 1
+            hits &= hits - 1  # clears the lowest bit
 
             # Retry until a read of this entry overlaps no change.
             while True:
@@ -158,9 +164,14 @@ def _match_group(
 ) -> None:
     """Find the index entries of a group of feature IDs, and prefetch their rows.
 
-    On input, `homes` holds each ID's first bucket offset, and `entries` its hash tag. On output, they hold
-    each entry's offset (-1 if absent) and value. The tail of `homes` is scratch for the IDs that need further
-    probing.
+    The group has the positions k in [begin, end) of the two rings, whose meaning changes once an ID's search has ended:
+
+                     homes[k]                   entries[k]
+        pending      the next line's offset     the hash tag
+        found        the entry's place          the entry, or _NO_ENTRY if it has just changed
+        absent       -1                         unused
+
+    All IDs start as pending. homes[RING:] lists the positions of those that still are.
     """
     lines = word & LINES_MASK
     area = index_offset(arrays, word)
@@ -193,6 +204,7 @@ def _match_group(
             place = place if matches & ANY_PLACE != 0 else np.int64(-1)
             store(homes, k, next_line if is_full else place)
             store(entries, k, tag if is_full else entry)
+            # The next ID overwrites this element of the list, unless the count advances.
             store(homes, RING + still_pending, k)
             still_pending += is_full
         pending = still_pending
@@ -251,8 +263,11 @@ def _read_all_rows(
         if step < _STAGES - 1:
             continue
         begin = (step - 2) * GROUP
-        if step > groups:
+        if (
+            step > groups
+        ):  # stage 2 has not run in this step, so `writes` still belongs to this group
             writes_before = writes
+        # This loop runs once, or a second time with a full probe for every ID that has an entry.
         must_probe = False
         while True:
             absent = np.int64(0)
@@ -306,6 +321,7 @@ def read_rows(
     uint64[RING].
     """
     arrays = RowArrays(header, index, words, floats, halves, octets)
+    # `numbers` holds the five fields of RowFormat, then init_kind, leading_zeros, and the bits of init_scale and seed.
     form = RowFormat(
         load(numbers, 0), load(numbers, 1), load(numbers, 2), load(numbers, 3), load(numbers, 4)
     )

@@ -44,10 +44,12 @@ class ReadRules(NamedTuple):
 @inlined
 def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int) -> None:
     """Decode a row's stored weights to float32, and write them to out[at:at + width]."""
+    # `source` counts 32-bit words, so it is doubled to index `halves`, and multiplied by 4 to index `octets`.
     source = slot * form.stride + form.weights_at
     if form.encoding == FLOAT32:
         copy_floats(out, at, arrays.floats, source, form.width)
     elif form.encoding == INT8:
+        # The row starts with the upper half of a float32 scale, which is followed by one int8 for each weight.
         scale = bits_to_float(np.uint32(load(arrays.halves, 2 * source)) << _SHIFT_16)
         octet = 4 * source + SCALE_BYTES
         for column in range(form.width):
@@ -62,7 +64,7 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
             magnitude = (
                 bits_to_float(np.uint32((bits & _HALF_MAGNITUDE) << _MANTISSA_SHIFT)) * _HALF_SCALE
             )
-            if bits & _HALF_EXPONENT == _HALF_EXPONENT:
+            if bits & _HALF_EXPONENT == _HALF_EXPONENT:  # infinity or NaN
                 magnitude = np.float32(np.nan)
             store(out, at + column, -magnitude if bits & _HALF_SIGN else magnitude)
     else:  # Q2_13
@@ -89,6 +91,7 @@ def write_initial_weights(
     form: RowFormat, rules: ReadRules, fid: np.uint64, out: F32, at: Int
 ) -> None:
     """Write the initial embedding of a feature ID that has no row, the same one that training would use."""
+    # An ID that must first be admitted reads as zeros.
     if has_admission_policy(fid, rules.admit_slot_policy):
         for column in range(form.width):
             store(out, at + column, np.float32(0.0))

@@ -29,8 +29,9 @@ def changed_fids(
 ) -> Int:
     """Write one feature's IDs whose rows changed since the last scan to `out`, and return their count.
 
-    slot: The feature's slot number.
-    word: header[INDEX].
+    slot: The feature's number, which is the top 16 bits of its IDs. In contrast, entry_slot() is where a row is stored, or
+        0 if the entry has no row.
+    word: header[INDEX], which selects the active index. An entry of the index changes whenever its row is written.
     seen: A copy of the index from the last scan, which is updated. An index entry that changes during the
         scan is left for the next scan.
     """
@@ -92,6 +93,7 @@ def top_k_dot_products(
     """
     dim = user_vector.shape[0]
     for first in range(0, allowed.shape[0], TILE):
+        # Start the sums of this tile's items with their biases, and add one dimension at a time, 16 items per call.
         at = first * (1 + dim)
         for lane in range(0, TILE, 16):
             copy_16_floats(sums, lane, tiles, at + lane)

@@ -3,7 +3,15 @@
 The kernels support only a subset of protobuf, and fail without a reason on other input. The caller then falls
 back to the regular protobuf decoder, which must agree with the kernels on all input that they accept. A field
 tag is number * 8 + wire type, where type 0 is a varint and type 2 is length-delimited
-(https://protobuf.dev/programming-guides/encoding).
+(https://protobuf.dev/programming-guides/encoding). Every tag that the kernels accept takes one byte, so `at + 1` skips it.
+
+A request gives its features in one of two forms:
+
+    row-wise   `context` and each of `candidates` are maps. An entry is a name and a Value, which is a scalar or a list.
+    packed     `packed` has a Column for each feature of the context and of the candidates. A Column is a name, one list
+               of all its values, and optionally `lengths`, the number of values of each example.
+
+Cell c has the type kinds[c] and the value words[c]. `free` is the first unused cell. A position of -1 reports an error.
 """
 
 from __future__ import annotations
@@ -99,19 +107,21 @@ def _read_varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
 @inlined
 def _read_integer(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
     """Parse a varint like _read_varint(), but take the first eight bytes of a 64-bit hash at once."""
+    # The shortcut needs nine bytes, of which the first eight all have their continuation bit.
     if at + 9 > end or ~load_bytes(body, at) & _HIGH_BITS != _ZERO:
         return _read_varint(body, at, end)
 
     high, after = _read_varint(body, at + 8, min(at + 10, end))
     # Close the gaps between the seven-bit digits: within pairs, then within groups of four and of eight.
     low = load_bytes(body, at) & ~_HIGH_BITS
-    low = low & np.uint64(0x007F007F007F007F) | (low & np.uint64(0x7F007F007F007F00)) >> _ONE
-    low = low & np.uint64(0x00003FFF00003FFF) | (low & np.uint64(0x3FFF00003FFF0000)) >> np.uint64(
-        2
-    )
-    low = low & np.uint64(0x000000000FFFFFFF) | (low & np.uint64(0x0FFFFFFF00000000)) >> np.uint64(
-        4
-    )
+    upper = low & np.uint64(0x7F007F007F007F00)
+    low = low & np.uint64(0x007F007F007F007F) | upper >> _ONE
+    upper = low & np.uint64(0x3FFF00003FFF0000)
+    low = low & np.uint64(0x00003FFF00003FFF) | upper >> np.uint64(2)
+    upper = low & np.uint64(0x0FFFFFFF00000000)
+    low = low & np.uint64(0x000000000FFFFFFF) | upper >> np.uint64(4)
+
+    # `low` has 56 bits, so `high` must fit in the remaining eight.
     return low | high << np.uint64(56), (after if high <= np.uint64(0xFF) else np.int64(-1))
 
 
@@ -171,7 +181,10 @@ def _is_utf8(body: U8, begin: Int, end: Int) -> bool:
 
 @inlined
 def _split_column(body: U8, at: Int, end: Int) -> tuple[Int, Int, Int, Int, Int]:
-    """Return the type of a packed column, or NOTHING on error, and the byte ranges of its values and lengths."""
+    """Return the type of a packed column, or NOTHING on error, and the byte ranges of its values and lengths.
+
+    body[at:end] is the column after its name. The range of the lengths is (0, 0) if the column has none.
+    """
     kind = values = values_end = lengths = lengths_end = np.int64(0)
     while at < end:
         tag = np.int64(body[at])
@@ -204,7 +217,8 @@ def _count_examples(body: U8, at: Int, end: Int) -> Int:
     if at < 0:
         return count
 
-    # A column has one length for each example, or else one value.
+    # A column has one length for each example, or else one value. Each string is a field of its own, while other values are
+    # packed into one field.
     kind, at, end, lengths, lengths_end = _split_column(body, at, end)
     if lengths:
         at = lengths
@@ -257,7 +271,7 @@ def read_outline(body: U8, out: I64) -> bool:
             if tag == _TIME_TAG:
                 out[HAS_TIME], out[TIME] = 1, np.int64(value)
             elif tag == _PLACES_TAG:
-                out[PLACES] = np.int64(value) & 0xFFFFFFFF
+                out[PLACES] = np.int64(value) & 0xFFFFFFFF  # the field is a uint32
             elif tag == _DRY_RUN_TAG:
                 out[DRY_RUN] = value != _ZERO
             else:
@@ -279,7 +293,7 @@ def read_outline(body: U8, out: I64) -> bool:
             out[SIZE] += 1
         elif tag == _PACKED_TAG or tag == _EXPLORE_TAG:
             place = PACKED if tag == _PACKED_TAG else EXPLORE
-            if out[place] != 0:
+            if out[place] != 0:  # protobuf would merge the two messages
                 return False
             out[place], out[place + 1] = begin, after
         else:
@@ -330,7 +344,10 @@ def _find_column(body: U8, begin: Int, end: Int, names: U8, starts: I32, index: 
 def _read_values(
     body: U8, at: Int, end: Int, kind: Int, is_repeated: bool, kinds: U8, words: I64, cell: Int
 ) -> Int:
-    """Parse a field, from its tag at body[at], into the cells from `cell`. Return their end, or -1 on error."""
+    """Parse a field, from its tag at body[at], into the cells from `cell`. Return their end, or -1 on error.
+
+    is_repeated: Whether body[at:end] is the content of a list message, instead of the scalar field of a Value.
+    """
     # Each string has its own tag. Other values share one tag, which in a list is followed by their size in
     # bytes.
     if kind != TEXT and at < end:
@@ -364,7 +381,10 @@ def _read_values(
 
 @inlined
 def _group_values(kinds: U8, words: I64, cell: Int, begin: Int, end: Int, is_list: bool) -> bool:
-    """Set a cell to the list of the cells [begin, end), or to its only value. Return False if that fails."""
+    """Set a cell to the list of the cells [begin, end), or to its only value. Return False if that fails.
+
+    If `is_list` is false, an empty range gives a cell of the type NOTHING, and several values fail.
+    """
     kind = np.int64(kinds[begin]) if begin < end else np.int64(NOTHING)
     kinds[cell] = kind | LIST if is_list else kind
     words[cell] = begin << 32 | end if is_list or begin == end else words[begin]
@@ -376,24 +396,24 @@ def _read_column(
     body: U8, at: Int, end: Int, size: Int, takes_lists: bool, kinds: U8, words: I64, free: Int
 ) -> Int:
     """Parse a packed column into new cells, whose last `size` are its examples. Return their end, or -1."""
-    # From here on, body[at:end] holds the lengths. If `at` is 0, there are none, and each example has one
-    # value.
-    kind, begin, after, at, end = _split_column(body, at, end)
+    kind, begin, after, lengths_at, lengths_end = _split_column(body, at, end)
     if kind == NOTHING:
         return np.int64(-1)
-    values_end = _read_values(body, begin, after, kind, True, kinds, words, free)
-    if values_end < 0 or at == 0:
+    is_repeated = True
+    values_end = _read_values(body, begin, after, kind, is_repeated, kinds, words, free)
+    # Without lengths, each example has one value, so the cells of the values are those of the examples.
+    if values_end < 0 or lengths_at == 0:
         return values_end if values_end == free + size else np.int64(-1)
 
-    # Append a cell for each example, which takes the next `length` values.
+    # Append a cell for each example, which takes the next `length` values. `free` advances through the values.
     for cell in range(values_end, values_end + size):
-        length, at = _read_varint(body, at, end)
-        if at < 0 or length > np.uint64(values_end - free):
+        length, lengths_at = _read_varint(body, lengths_at, lengths_end)
+        if lengths_at < 0 or length > np.uint64(values_end - free):
             return np.int64(-1)
         if not _group_values(kinds, words, cell, free, free + np.int64(length), takes_lists):
             return np.int64(-1)
         free += np.int64(length)
-    return values_end + size if at == end and free == values_end else np.int64(-1)
+    return values_end + size if lengths_at == lengths_end and free == values_end else np.int64(-1)
 
 
 @inlined
@@ -402,6 +422,7 @@ def _read_entry(
 ) -> Int:
     """Parse a map entry's value into `cell`, and a list's values into new cells. Return their end, or -1."""
     begin, after = _read_delimited_span(body, at + 1, end)
+    # The rest of the entry must be one nonempty Value, and the example must not have this feature already.
     if after != end or begin == end or body[at] != _MAP_VALUE_TAG or kinds[cell] != NOTHING:
         return np.int64(-1)
 
@@ -419,12 +440,14 @@ def _read_entry(
     ):
         return np.int64(-1)
 
-    kind = 1 << (((tag >> 3) - 1) & 3)  # the types are in the order of Value's fields
+    # The scalar fields 1 to 4, and likewise the list fields 5 to 8, become TEXT, INTEGER, NUMBER and BOOLEAN.
+    kind = 1 << (((tag >> 3) - 1) & 3)
     values_end = _read_values(body, begin, end, kind, is_repeated, kinds, words, free)
     if values_end < 0 or not (is_repeated or values_end == free + 1):
         return np.int64(-1)
     if not _group_values(kinds, words, cell, free, values_end, is_repeated and takes_lists):
         return np.int64(-1)
+    # Only a list keeps the new cells. A single value has been copied into `cell`.
     return values_end if is_repeated and takes_lists else free
 
 
@@ -454,6 +477,7 @@ def read_cells(
     is_packed = outline[PACKED] != 0
     at: Int = outline[PACKED]
     end: Int = outline[PACKED + 1] if is_packed else np.int64(len(body))
+    # In a row-wise request, these are the end of the latest candidate's message and, below, its index.
     candidate_end: Int = np.int64(0)
     free: Int = np.int64(1)
     candidate = -1
@@ -488,7 +512,8 @@ def read_cells(
         if name_at == value_at or body[begin] != _NAME_TAG:
             break
         column = _find_column(body, name_at, value_at, names, starts, index)
-        # Leave names that are unknown or repeated to the regular decoder.
+        # Leave names that are unknown or repeated to the regular decoder. A column has been seen if firsts[column] is not 0.
+        # It may then occur again only in a row-wise candidate, and only if it first occurred in a candidate.
         if column < 0 or (firsts[column] and (is_packed or not (in_candidate and varies[column]))):
             break
 
@@ -507,7 +532,7 @@ def read_cells(
                 free += size
                 for i in range(first_new, free):
                     kinds[i] = words[i] = NOTHING
-            cell = firsts[column] + candidate * in_candidate
+            cell = firsts[column] + candidate * in_candidate  # the context has only one cell
             free = _read_entry(body, value_at, at, cell, takes_lists[column], kinds, words, free)
 
         # A string counts with its length, and any other cell as 8 bytes.

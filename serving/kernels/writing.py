@@ -3,6 +3,10 @@
 The writer copies a row to an unused storage slot, points the row's index entry at that slot, and frees the
 old slot. If the writer crashes at any point, it only leaks slots, which readers cannot see. Only one writer
 may run at a time.
+
+The index consists of *lines* of PLACES entries (serving.kernels.layout). A *place* is an entry's offset in
+`arrays.entries`. An entry is 0 if it was never used, REMOVED, or else holds a version, a *tag* of 16 hash bits, and a
+*slot*. header[INDEX] selects the active one of two index areas, whose offset is `area`, and holds its number of `lines`.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ _LOW_32 = np.uint64(0xFFFF_FFFF)
 def _prefetch(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fids: U64, ahead: Int
 ) -> None:
-    """Prefetch the index buckets and rows of feature IDs that are about to be written."""
+    """Prefetch the index line of fids[ahead], and the row of an ID that is written sooner."""
     if ahead < fids.shape[0]:
         home = home_line(hash_fid(arrays, load(fids, ahead)), lines)
         prefetch_line(arrays.entries, area + home * PLACES)
@@ -84,7 +88,7 @@ def _find_entry(
     """Return the position of a feature ID's index entry, or -1 - (insert position) if it has none."""
     tag = hash_tag(mixed)
     line = home_line(mixed, lines)
-    free = np.int64(-1)
+    free = np.int64(-1)  # the place of the first removed entry, or -1
     for _ in range(lines):
         begin = area + line * PLACES
 
@@ -95,9 +99,9 @@ def _find_entry(
             place: Int = begin + lowest_bit(hits)
             if slot_fid(arrays, form, entry_slot(load(arrays.entries, place))) == fid:
                 return place
-            hits &= hits - 1
+            hits &= hits - 1  # clears the lowest bit
 
-        # An insert reuses the first removed entry on the way.
+        # An insert reuses the first removed entry on the way. The mask ~_NOTHING compares whole entries.
         if free < 0:
             removed = match_entries(arrays.entries, begin, ~_NOTHING, REMOVED) & ANY_PLACE
             if removed != 0:
@@ -107,7 +111,7 @@ def _find_entry(
         if matches > ANY_PLACE:
             return -1 - (free if free >= 0 else begin + lowest_bit(matches >> PLACES))
         line = line + 1 if line + 1 < lines else 0
-    return -1 - free
+    return -1 - free  # reached only if no line has a never-used entry
 
 
 @inlined
@@ -178,7 +182,7 @@ def upsert_rows(
         if is_new:
             if load(arrays.header, USED) >= most_used or load(arrays.header, LIVE) >= capacity_rows:
                 return i
-            place = -1 - place
+            place = -1 - place  # the insert position
 
         # Write the row to a slot that no reader can reach.
         old_entry = load(arrays.entries, place)
@@ -221,13 +225,14 @@ def remove_rows(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
 
 @kernel
 def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
-    """Rebuild the index with `lines` buckets in the spare buffer, which must be zeroed, and activate it.
+    """Rebuild the index with `lines` lines in the spare area, which must be zeroed, and activate it.
 
-    Bucket numbers increase with the hash, so both buffers are accessed sequentially.
+    Line numbers increase with the hash, so both areas are accessed sequentially. Removed entries are dropped.
     """
     word = load(arrays.header, INDEX)
     old_lines = word & LINES_MASK
     old_area = index_offset(arrays, word)
+    # The generation's lowest bit selects the area, so the next generation uses the other one.
     generation = ((word >> LINES_BITS) + 1) % GENERATIONS
     new_word = generation << LINES_BITS | lines
     area = index_offset(arrays, new_word)
@@ -247,6 +252,7 @@ def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
         line = home_line(hash_fid(arrays, slot_fid(arrays, form, entry_slot(entry))), lines)
         while True:
             begin = area + line * PLACES
+            # Only the result's higher bits are used, which mark the never-used entries whatever the tag.
             empty = match_entries(arrays.entries, begin, TAG_BITS, TAG_BITS) >> PLACES
             if empty != 0:
                 store(arrays.entries, begin + lowest_bit(empty), entry)

@@ -73,9 +73,12 @@ _POLL_S = 0.1
 class ServingProcessSpec:
     """The configuration of a request-serving process, apart from the weights.
 
-    name: The model's name in requests. model: Its name in model updates. tables: Row store factories.
-    config: The server settings, with fixed ports. orphaned_s: How long to keep serving after the parent
-        process dies, unless a new replica takes over the port. It is None for a replica's sole process.
+    name: The model's name in requests.
+    model: Its name in model updates.
+    tables: Row store factories.
+    config: The server settings, with fixed ports.
+    orphaned_s: How long to keep serving after the parent process dies, unless a new replica takes over the port. It is
+        None for a replica's sole process.
     """
 
     features: FeatureSpec
@@ -104,7 +107,8 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
     stores = {name: replace(factory, shared=False) for name, factory in spec.tables.items()}
     shapes = spec.make_model().dense_shapes()
     dense = {name: np.zeros(variable.shape, np.float32) for name, variable in shapes.items()}
-    shard = ReplicaShard(ShardTables(stores), dense, ShardVersion(0, 0, 0, 0, 0))
+    version = ShardVersion(shard=0, generation=0, epoch=0, event_ts_us=0, sealed_us=0)
+    shard = ReplicaShard(ShardTables(stores), dense, version)
     replica = Replica(spec.model, stores, SystemClock())
     replica.switch(ShardSet((shard,), stores))
 
@@ -128,6 +132,7 @@ class ServingChild:
     def __init__(self, channel: ProcessChannel, spec: ServingProcessSpec) -> None:
         self._channel = channel
         self._spec = spec
+        # The "parent" is the replica's main process, which created the channel, and not the fork server.
         self._parent = channel.creator_pid
         start_tracing(spec.config.tracing, spec.name)
 
@@ -138,6 +143,7 @@ class ServingChild:
         self._files: dict[int, int] = {}
         # The descriptor of the socket for impressions, if any, which the first message passes to the parent.
         self._for_parent: list[int] = []
+        # Whether a Poll has caused a report in this interval. Only a SoleChild is polled.
         self._was_polled = False
 
         sink = None
@@ -173,7 +179,7 @@ class ServingChild:
                         self._handle_command(message)
         except ServerStartError as error:
             channel.send(StartFailed(str(error)))
-        except (EOFError, OSError):
+        except (EOFError, OSError):  # the parent has died
             if self._replica.ready:
                 self._serve_after_parent_exit()
 
@@ -184,7 +190,8 @@ class ServingChild:
                 self._replica.switch(self._rows.shard_set(list(shards), self._files))
                 # The segments are mapped now, and stay so without these descriptors.
                 while self._files:
-                    os.close(self._files.popitem()[1])
+                    _, descriptor = self._files.popitem()
+                    os.close(descriptor)
                 if is_first:
                     self._on_first_model()
                     self._channel.send(FirstModelReceived())

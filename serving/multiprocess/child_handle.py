@@ -23,8 +23,10 @@ if TYPE_CHECKING:
 class ServingProcess:
     """The parent's record of a child serving process, and of the shared memory and shards sent to that child.
 
-    known: The numbers of the memory segments that the child has. reported: The last shards sent to it.
-    heard_s: The time of the child's last message, or None while a message is being handled.
+    known: The numbers of the memory segments that the child has.
+    reported: The last shards sent to it.
+    is_serving: Whether the child has confirmed its first model, and has not been found to hang.
+    heard_s: The time of the child's last message, or None before the first and while a message is being handled.
     list_versions: The versions of the withdrawals and of the deletions that it has.
     """
 
@@ -37,6 +39,7 @@ class ServingProcess:
     list_versions: dict[type, int] = field(default_factory=dict)
 
     def lacks(self, listed: Withdrawals | Deletions) -> bool:
+        """Return whether this version of a list has yet to be sent to the process."""
         return self.list_versions.get(type(listed), 0) < listed.version
 
     def send_list(self, listed: Withdrawals | Deletions) -> bool:

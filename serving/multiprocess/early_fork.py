@@ -35,13 +35,17 @@ MODULE = "trilith.serving.multiprocess.fork_server"
 
 @dataclass(slots=True)
 class ForkServer:
-    """A running fork server. is_warming_up: It has yet to reply to the model from warm_up_fork_servers()."""
+    """A running fork server.
+
+    is_warming_up: Whether warm_up_fork_servers() has sent it a model, to which its reply is still unread.
+    """
 
     process: subprocess.Popen[bytes] | ForkedProcess
     channel: ProcessChannel
     is_warming_up: bool = False
 
 
+# The fork servers that were created early, until a ForkClient takes them.
 _ready: list[ForkServer] = []
 
 
@@ -75,7 +79,8 @@ class ForkedProcess:
 
     def _check_exited(self, options: int) -> None:
         if not self._has_ended:
-            self._has_ended = os.waitpid(self.pid, options)[0] != 0
+            exited_pid, _ = os.waitpid(self.pid, options)  # 0 if the process still runs
+            self._has_ended = exited_pid != 0
 
 
 def try_early_fork_server() -> bool:
@@ -138,6 +143,7 @@ def _run_fork_server(end: socket.socket) -> NoReturn:
         nothing = os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
         os.dup2(nothing, 1)  # readers of the parent's stdout must see EOF
+        # Close every file after standard error, except the socket.
         os.closerange(3, end.fileno())
         os.closerange(end.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
         serve_fork_requests(ProcessChannel(end))

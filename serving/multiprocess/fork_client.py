@@ -49,6 +49,8 @@ class ForkClient:
 
     def __init__(self, spec: ServingProcessSpec) -> None:
         self._spec = spec
+        # This lock is held while the server is started or a request is in flight, and guards `_channel`. Killing the server
+        # needs no lock, so that the watchdog and stop() can end a wait for its reply.
         self._request_lock = threading.Lock()
         self._channel: ProcessChannel | None = None
         self._process: _Process | None = None
@@ -87,6 +89,7 @@ class ForkClient:
             self._discard_fork_server()
 
     def _start_fork_server(self) -> ProcessChannel:
+        """Take or start a fork server, and run steps 1 and 2 of the protocol. The caller holds `_request_lock`."""
         server = take_fork_server() or start_at_serving_priority(
             lambda: ForkServer(*start_fork_server(MODULE))
         )
@@ -98,7 +101,7 @@ class ForkClient:
 
         try:
             if server.is_warming_up:
-                channel.receive()  # if that model failed, so will this one
+                channel.receive()  # the reply is ignored: if that model failed, so will this one
             else:
                 channel.send(sys.path)
             channel.send(self._spec)

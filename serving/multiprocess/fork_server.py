@@ -26,10 +26,11 @@ def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
     specs: list[ServingProcessSpec] = []
 
     def prepare(spec: ServingProcessSpec | Exception) -> StartFailed | None:
+        """Warm up for a spec, and return the reply. `spec` is an exception if it could not be received."""
         try:
             if isinstance(spec, Exception):
                 raise spec  # noqa: TRY301
-            if not specs:  # otherwise warm_up_fork_servers() has sent the model ahead
+            if not specs:  # otherwise warm_up_fork_servers() has already caused the warm-up
                 warm_up_model(spec)
         except Exception as error:
             logger.exception("serving processes cannot start")

@@ -30,7 +30,7 @@ def send_impressions(channel: ProcessChannel, records: pa.RecordBatch) -> None:
         writer.write_batch(records)
     try:
         channel.send(sink.getvalue())
-        error = channel.receive()[0]
+        error, _ = channel.receive()  # the parent replies with None or an exception
     except (EOFError, OSError):
         error = ServingError("the process that writes impressions has died")
     if error is not None:
@@ -42,7 +42,7 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
     error: Exception | None
     with suppress(EOFError, OSError):
         while True:
-            sent = channel.receive()[0]
+            sent, _ = channel.receive()
             error = None
             try:
                 append(pa.ipc.open_stream(sent).read_next_batch())

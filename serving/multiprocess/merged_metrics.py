@@ -97,6 +97,7 @@ class MergedMetrics:
 
 
 def _additive_samples(metrics: Iterable[Metric]) -> Counter[_Key]:
+    """Return the values of the counters and histograms by name and labels, without their creation times."""
     return Counter(
         {
             (sample.name, tuple(sorted(sample.labels.items()))): sample.value

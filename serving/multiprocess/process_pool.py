@@ -4,7 +4,9 @@ All processes map the same memory, so the embeddings are stored once. A child th
 If this process dies, the children keep serving until a new replica takes over (docs/design/replicas.md#processes).
 
 Each child has a supervising thread, which forks it and receives its messages. One more thread publishes model
-versions, and another kills silent children. They all wait on the condition `_changed`.
+versions, and another kills silent children. They all wait on the condition `_changed`, under whose lock
+`_newest`, `_stopping` and each slot's `process` are written. A child's supervising thread writes its `heard_s`, and the
+publishing thread records what has been sent to it.
 
 `orphaned_s` is None only for the subclass SoleProcessServer, whose single child exits with this process.
 """
@@ -83,7 +85,8 @@ _FLUSH_S = 5.0
 class ProcessSlot:
     """The state of one supervised serving process across restarts. `process` is None while none is running.
 
-    has_begun: A process has started at least once. has_finished: The last one finished all its requests.
+    has_begun: A process has started at least once.
+    has_finished: The last one finished all its requests.
     """
 
     number: int
@@ -127,7 +130,7 @@ class MultiprocessServer:
         self._port: BoundPort | None = None
         self._http_port: BoundPort | None = None
         self._fork_server: ForkClient | None = None
-        self._page: WebServer | None = None
+        self._page: WebServer | None = None  # the metrics endpoint
         self._instances = [ProcessSlot(number) for number in range(config.processes or 1)]
         self._threads: list[threading.Thread] = []
 
@@ -227,7 +230,8 @@ class MultiprocessServer:
         self._broadcast(Stop(grace_s))
 
         until_s = self._clock.monotonic_s() + grace_s + _END_S
-        until_s += 0.0 if self._impressions is None else _FLUSH_S
+        if self._impressions is not None:
+            until_s += _FLUSH_S
         with self._changed:
             self._changed.wait_for(
                 lambda: not any(slot.process for slot in self._instances),
@@ -283,6 +287,7 @@ class MultiprocessServer:
                 http_port=self.http_port,
                 metrics_port=None,
                 processes=1,
+                # Several children listen on the same port, but a sole child shares it only if the job does.
                 shares_port=self.config.shares_port or self._orphaned_s is not None,
             ),
             impressions=None if self._impressions is None else self._impressions.settings,
@@ -298,7 +303,7 @@ class MultiprocessServer:
 
     def _supervise_process(self, slot: ProcessSlot) -> None:
         """Run one serving process, and restart it with backoff whenever it exits, until shutdown."""
-        failures = 0
+        failures = 0  # the processes in a row that have not lasted; the first is replaced at once
         while True:
             begun_s = self._clock.monotonic_s()
             try:
@@ -408,6 +413,7 @@ class MultiprocessServer:
         with self._changed:
             self._fault = reason
             self._changed.notify_all()
+        # Before the first model, the fault is only recorded. start() raises it if it is still waiting.
         if self._newest is not None and not self._stopping:
             logger.warning("cannot start a serving process: %s", reason)
 
@@ -423,6 +429,7 @@ class MultiprocessServer:
             self._changed.notify_all()
 
     def _removal_lists(self) -> list[Withdrawals | Deletions]:
+        """Return the current withdrawals and, if there are any, the deletions. Each child needs both lists."""
         deleted = self._predictor.deleted
         withdrawals = self._predictor.withdrawals.current
         return [withdrawals, deleted.deletions] if deleted else [withdrawals]
@@ -430,6 +437,7 @@ class MultiprocessServer:
     def _stale_processes(self) -> list[ServingProcess]:
         """Return the serving processes that lack the newest model version, withdrawals or deletions."""
         running = [slot.process for slot in self._instances if slot.process]
+        # `reported` is the last version sent to a process. Before the first version, both are None, and nobody is stale.
         lists = [] if self._newest is None else self._removal_lists()
         return [
             process
@@ -450,15 +458,15 @@ class MultiprocessServer:
             assert newest is not None  # noqa: S101  # otherwise no process is behind
             is_sent = self._send_version(newest, behind)
             with self._changed:
-                self._changed.notify_all()
+                self._changed.notify_all()  # other threads may wait until no process is stale
                 if not is_sent:
                     self._changed.wait_for(lambda: self._stopping, _SLOW_S)
 
     def _send_version(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
         """Send a model version to these processes. Return False if some must be tried again."""
-        reported, files = describe_shared_shards(newest, [process.reported for process in behind])
+        shards, files = describe_shared_shards(newest, [process.reported for process in behind])
         try:
-            payload = SharedPayload(ServedSet(reported))
+            payload = SharedPayload(ServedSet(shards))
         except OSError:  # this process is short of files or memory
             return False
 

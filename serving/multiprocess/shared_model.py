@@ -49,7 +49,7 @@ def describe_shared_shards(
 ) -> tuple[list[SharedShard], dict[int, int]]:
     """Return a picklable description of the model shards, and their shared-memory file descriptors by ID.
 
-    known: The set that each recipient has. Dense weights that all of them have are left out.
+    known: The set that each recipient has, or None if it has none yet. Dense weights that all of them have are left out.
     The caller must not close the descriptors. Raises TypeError if a table is not in shared memory.
     """
     descriptions: list[SharedShard] = []
@@ -117,6 +117,7 @@ class AttachedRows:
             else:
                 interim[shard.end_bucket] = attached
 
+        # Dropping the readers that this version does not use unmaps their memory, once no request holds them.
         self._readers = readers
         self._dense = [shard.dense for shard in shards]
         return ShardSet(tuple(shards), stores, make_shard_router(len(shards)), interim)

@@ -28,7 +28,7 @@ class BoundPort:
     def __init__(self, host: str, port: int, *, only_if_free: bool = False) -> None:
         """Reserve the port (0 picks a free one). Raises PortUnavailableError.
 
-        only_if_free: Bind only port 0, and leave a fixed port to the child.
+        only_if_free: Reserve a port only if `port` is 0, which asks for any free one. A fixed port is left to the child.
         """
         self.port = port
         self._sockets: list[socket.socket] = []
@@ -36,7 +36,7 @@ class BoundPort:
         if port and only_if_free:
             return
 
-        stop_startup_server(host, port)
+        stop_startup_server(host, port)  # it may hold the port while the job starts
         name = host.strip("[]")
         try:
             addresses = socket.getaddrinfo(

@@ -16,7 +16,9 @@ STEPS = 128
 # A sample is almost never this many standard deviations from its mean.
 _FAR = 5.0
 # The normal CDF within 8 standard deviations. Interpolation is accurate to 2e-6, and much faster than erfc.
-_PER_DEVIATION, _MIDDLE = 128, 1_024
+# CDF[_MIDDLE + z * _PER_DEVIATION] is its value at z. One more entry at the end lets the interpolation read ahead.
+_PER_DEVIATION = 128
+_MIDDLE = 1_024
 CDF = np.array(
     [math.erfc((_MIDDLE - at) / _PER_DEVIATION / math.sqrt(2)) / 2 for at in range(2 * _MIDDLE + 2)]
 )
@@ -32,7 +34,11 @@ def _interpolate_cdf(cdf: F64, at: float) -> float:
 
 @gil_kernel
 def take_best_samples(left: F64, deviations: F64, noise: F64, chosen: I64, samples: F64) -> None:
-    """Give each of k positions the best of n samples, and set its mean in `left` to -inf. noise: float64[k * n]."""
+    """Give each of k positions the candidate with the best of n samples. `chosen` and `samples` receive the winners.
+
+    left: The n candidates' means. A winner's mean is set to -inf, so that it cannot win again.
+    noise: float64[k * n], standard normal draws.
+    """
     for place in range(len(chosen)):
         chosen[place], samples[place] = 0, -math.inf
         for i in range(len(left)):
@@ -46,8 +52,9 @@ def take_best_samples(left: F64, deviations: F64, noise: F64, chosen: I64, sampl
 def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64, out: F64) -> None:
     """Set out[:k] to each chosen candidate's chance to draw the best sample of those that remain.
 
-    cdf: CDF.
-    others: Scratch memory, float64[STEPS + 1]. out[k + i] must be negative if i was chosen.
+    cdf: The table CDF.
+    others: Scratch memory, float64[STEPS + 1].
+    out: float64[k + n]. On input, out[k + i] must be negative exactly if candidate i was chosen.
 
     Candidate i wins with probability integral(pdf_i(s) * product of cdf_j(s) over its rivals j). Its rivals are the
     candidates at later positions and those not chosen. `others` holds their product on a grid of scores s.
@@ -66,7 +73,8 @@ def win_chances(means: F64, deviations: F64, chosen: I64, cdf: F64, others: F64,
 
     for j in range(STEPS + 1):
         others[j] = 1.0
-    # Multiply the CDFs of the candidates that were not chosen, and then of the slate from its end.
+    # Multiply the CDFs of the candidates that were not chosen, and then of the slate from its end. `at` runs backward
+    # through `out`: from k on, it stands for the candidate at - k, and below k for a position of the slate.
     for at in range(len(out) - 1, -1, -1):
         if at >= k and out[at] < 0:
             continue
@@ -106,18 +114,21 @@ def candidate_deviations(
     whole: F64,
     own: F64,
 ) -> None:
-    """Fill the zeroed `whole` and `own` as in exploration.uncertainty. See model.features.candidates for the layout.
+    """Fill the zeroed `whole` and `own` with the standard deviations of n candidates (see exploration.uncertainty).
+
+    The fields are visited in `order`. Each of the first `shared` has one *entry*, a list of IDs, for all candidates. Each
+    other field has n entries. places[offsets[e]:offsets[e + 1]] are the indices in `evidence` of the IDs of entry e.
 
     gains: The gain of each field, minus 1.
     poolings: The pooling code of each field.
-    factors: Empty unless a list is weighted.
+    factors: The weight of each of `places`, or empty if no list is weighted.
 
     Each ID adds the variance gain * (factor * pooling weight)^2 / (1 / prior + evidence). `whole` is the root of the
     sum over all fields, and `own` that over the fields that differ between the candidates.
     """
     n = len(own)
     common_variance = 0.0
-    entry = 0
+    entry = 0  # the current field's first entry
     for field in range(len(order)):
         gain = 1.0 + gains[order[field]]
 
@@ -146,4 +157,5 @@ def candidate_deviations(
         entry += entries
 
     for i in range(n):
-        whole[i], own[i] = math.sqrt(own[i] + common_variance), math.sqrt(own[i])
+        whole[i] = math.sqrt(own[i] + common_variance)
+        own[i] = math.sqrt(own[i])

@@ -15,6 +15,7 @@ from trilith.ps.kernels.intrinsics import release_gil_if, restore_gil
 _LEAST_TEMPERATURE = 1e-6
 # The increment of SplitMix64 (Steele et al. 2014).
 _GAMMA = np.uint64(0x9E3779B97F4A7C15)
+# The value in `chances` of a candidate that an earlier position has taken.
 _TAKEN = -1.0
 # A weight below e to this power is lost in rounding beside the uniform share, so it is not computed.
 _NEGLIGIBLE = -60.0
@@ -42,6 +43,7 @@ def fill_slate(
     temperature = rule[1]
     greedy_share = rule[2]
     uniform_share = rule[3]
+    # At each position, this holds the remaining candidates' softmax weights, and then their probabilities.
     chances = out[3 * k :]
     thread = release_gil_if(k * n > BRIEF)
 
@@ -65,6 +67,7 @@ def fill_slate(
         for i in range(n):
             if chances[i] != _TAKEN:
                 gap = logits[i] + optimism * deviations[i] - top_bound
+                # At temperature 0, `top` gets the weight 1 and all others 0.
                 is_near = temperature > 0 and gap > _NEGLIGIBLE * softness
                 chances[i] = math.exp(gap / softness) if is_near else 1.0 * (i == top)
                 total += chances[i]
@@ -74,6 +77,7 @@ def fill_slate(
         draw = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64
         factor = (1 - greedy_share - uniform_share) / total
         floor = uniform_share / (n - place)
+        # The last candidate with a chance before `draw` turns negative is picked, even if rounding leaves a remainder.
         pick = top
         for i in range(n):
             if chances[i] != _TAKEN:
@@ -86,9 +90,12 @@ def fill_slate(
         if seed < 0:
             pick = chosen[place]
 
-        chosen[place], greedy[place] = pick, pick == best
-        out[place], out[k + place] = logits[pick] + optimism * deviations[pick], logits[best]
-        out[2 * k + place], chances[pick] = min(chances[pick], 1.0), _TAKEN
+        chosen[place] = pick
+        greedy[place] = pick == best
+        out[place] = logits[pick] + optimism * deviations[pick]
+        out[k + place] = logits[best]
+        out[2 * k + place] = min(chances[pick], 1.0)
+        chances[pick] = _TAKEN
     restore_gil(thread)
 
 
