@@ -149,7 +149,7 @@ class AdminClient(CloseOnExit):
         )
         # The job reads every row of the table.
         response = self._call(self._stub.InspectSlot, request, LONG_S)
-        return [report_from_proto(InspectedSlot, slot) for slot in response.slots]
+        return [report_from_proto(InspectedSlot, summary) for summary in response.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints in the store, oldest first."""
@@ -160,55 +160,65 @@ class AdminClient(CloseOnExit):
     def create_snapshot(self, name: str) -> Checkpoint:
         """Write a checkpoint with all shards at the same stream offsets, and keep it as a named snapshot."""
         request = pb.CreateSnapshotRequest(name=name)
-        response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
+        response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes_job=True)
         return report_from_proto(Checkpoint, response)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
         """Delete the checkpoints and files that exceed the retention limits."""
         request = pb.PruneRequest(dry_run=dry_run)
-        response = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
+        response = self._call(self._stub.Prune, request, LONG_S, changes_job=not dry_run)
         return report_from_proto(PruneReport, response)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
-        ranges = {partition: encode_ranges(ranges) for partition, ranges in skips.items()}
-        request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
-        response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run, grows=True)
+        encoded = {partition: encode_ranges(ranges) for partition, ranges in skips.items()}
+        request = pb.RollbackRequest(epoch=epoch, skips=encoded, dry_run=dry_run)
+        response = self._call(
+            self._stub.Rollback, request, LONG_S, changes_job=not dry_run, grows_with_model=True
+        )
         return report_from_proto(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         """Change the number of shards."""
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
-        usual_s = LONG_S if dry_run else RESHARD_S
-        response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run, grows=True)
+        default_timeout_s = LONG_S if dry_run else RESHARD_S
+        response = self._call(
+            self._stub.Reshard,
+            request,
+            default_timeout_s,
+            changes_job=not dry_run,
+            grows_with_model=True,
+        )
         return report_from_proto(ReshardReport, response)
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
         """Change the numbers of workers and replicas. None keeps a number."""
         request = pb.ScaleRequest(workers=workers, replicas=replicas)
-        response = self._call(self._stub.Scale, request, RESHARD_S, changes=True)
+        response = self._call(self._stub.Scale, request, RESHARD_S, changes_job=True)
         return report_from_proto(ScaleReport, response)
 
     def failover(self, shard: int) -> FailoverReport:
         """Promote the shard's standby, or restore the shard from the store."""
         request = pb.FailoverRequest(shard=shard)
-        response = self._call(self._stub.Failover, request, LONG_S, changes=True, grows=True)
+        response = self._call(
+            self._stub.Failover, request, LONG_S, changes_job=True, grows_with_model=True
+        )
         return report_from_proto(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
         """Pause training, or publishing to replicas. Serving continues. Idempotent."""
         request = pb.PauseRequest(what=encode_pause_target(what))
-        self._call(self._stub.Pause, request, LONG_S, changes=True)
+        self._call(self._stub.Pause, request, LONG_S, changes_job=True)
 
     def resume(self, what: Pausable) -> None:
         """Resume training or publishing, whether an operator or the anomaly guard paused it. Idempotent."""
         request = pb.ResumeRequest(what=encode_pause_target(what))
-        self._call(self._stub.Resume, request, LONG_S, changes=True)
+        self._call(self._stub.Resume, request, LONG_S, changes_job=True)
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         """Free all expired rows now, and return their number per table."""
         request = pb.ExpireRequest(dry_run=dry_run)
-        response = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
+        response = self._call(self._stub.Expire, request, LONG_S, changes_job=not dry_run)
         if response.dry_run != dry_run:
             raise AdminError(
                 self.target,
@@ -220,12 +230,12 @@ class AdminClient(CloseOnExit):
     def withdraw(self, items: Sequence[str], *, restore: bool = False) -> None:
         """Withdraw items from all recommendations, or restore them. Idempotent."""
         request = pb.WithdrawRequest(items=items, restore=restore)
-        self._call(self._stub.Withdraw, request, LONG_S, changes=True)
+        self._call(self._stub.Withdraw, request, LONG_S, changes_job=True)
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs of a categorical feature for good. Idempotent."""
         request = pb.ForgetRequest(feature=feature, ids=ids, dry_run=dry_run)
-        response = self._call(self._stub.Forget, request, LONG_S, changes=not dry_run)
+        response = self._call(self._stub.Forget, request, LONG_S, changes_job=not dry_run)
         return report_from_proto(ForgetReport, response)
 
     def cancel(self, name: str | None = None) -> Operation:
@@ -272,29 +282,31 @@ class AdminClient(CloseOnExit):
         return self._call_serve_models(pb.ServeModelsRequest(promote=change))
 
     def _call_serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
-        changes = request.WhichOneof("change") is not None
+        changes_job = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
-        response = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
+        response = self._call(self._stub.ServeModels, request, LONG_S, changes_job=changes_job)
         return [report_from_proto(ServedModel, model) for model in response.models]
 
     def _call(
         self,
         call: grpc.UnaryUnaryMultiCallable[_Request, _Response],
         request: _Request,
-        usual_s: float,
+        default_timeout_s: float,
         *,
-        changes: bool = False,
-        grows: bool = False,
+        changes_job: bool = False,
+        grows_with_model: bool = False,
     ) -> _Response:
         """Make a call, and translate its error.
 
-        usual_s: The deadline, unless the client has its own.
-        changes: Whether the call changes the job, which decides the advice after a timeout.
-        grows: Whether its duration grows with the model. The job then enforces the default deadlines.
+        default_timeout_s: The deadline, unless the client has its own.
+        changes_job: Whether the call changes the job, which decides the advice after a timeout.
+        grows_with_model: Whether the call takes longer for a larger model. Such a call has no deadline, unless the
+            client has its own. `default_timeout_s` is then the interval between checks that the job still works.
         """
-        timeout_s = usual_s if self._timeout_s is None else self._timeout_s
+        timeout_s = default_timeout_s if self._timeout_s is None else self._timeout_s
         try:
-            if not grows or self._timeout_s is not None:
+            has_deadline = not grows_with_model or self._timeout_s is not None
+            if has_deadline:
                 return call(request, timeout=timeout_s, metadata=self._token.metadata)
 
             # Wait without a deadline, but check after each timeout that the job and its store work.
@@ -303,17 +315,19 @@ class AdminClient(CloseOnExit):
                 with suppress(grpc.FutureTimeoutError):
                     return pending.result(timeout_s)
                 status = self._call(
-                    self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes=changes
+                    self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes_job=changes_job
                 )
                 store = report_from_proto(JobStatus, status).store
                 if store is not None and store.state == "failing":
                     why = f"the operation still waits in the job: {store.last_error}"
                     raise AdminTimeoutError(self.target, why)
         except grpc.RpcError as error:
-            failure = self._translate_error(error, timeout_s, changes=changes)
+            failure = self._translate_error(error, timeout_s, changes_job=changes_job)
         raise failure
 
-    def _translate_error(self, error: grpc.RpcError, timeout_s: float, *, changes: bool) -> PsError:
+    def _translate_error(
+        self, error: grpc.RpcError, timeout_s: float, *, changes_job: bool
+    ) -> PsError:
         target = self.target
         # Every RpcError is also a grpc.Call, although its declared type is not.
         call: Any = error
@@ -332,7 +346,7 @@ class AdminClient(CloseOnExit):
             return AdminRefusedError(target, f"{details}; give the job's token with --token-file")
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             advice = "nothing was changed: check that the job is not stuck, or raise --timeout"
-            if changes:
+            if changes_job:
                 advice = (
                     "if the operation has started, it continues in the job: see ps-admin status"
                 )
@@ -378,23 +392,24 @@ def replicas_from_admin(
             moves if its machine is lost.
     """
     addresses = [part.strip() for part in address.split(",")]
-    first = 0  # index of the address that responded last
+    responded_last = 0  # an index into `addresses`
 
-    def query_ready_replicas(number: int) -> tuple[str, ...]:
-        nonlocal first
-        number %= len(addresses)
-        with AdminClient(addresses[number], token=token, tls=tls, timeout_s=timeout_s) as job:
+    def query_ready_replicas(index: int) -> tuple[str, ...]:
+        nonlocal responded_last
+        with AdminClient(addresses[index], token=token, tls=tls, timeout_s=timeout_s) as job:
             replicas = job.status().replicas
-        first = number
+        responded_last = index
         return tuple(replica.address for replica in replicas if replica.ready and replica.address)
 
     def ready_replicas() -> tuple[str, ...]:
-        # Try each address once, and raise only the error of the last one.
-        *others, last = range(first, first + len(addresses))
-        for number in others:
+        # Try each address once, starting with the one that responded last. A timeout or an unreachable job is raised
+        # only for the final address.
+        start = responded_last
+        *others, final = [*range(start, len(addresses)), *range(start)]
+        for index in others:
             with suppress(AdminUnreachableError, AdminTimeoutError):
-                return query_ready_replicas(number)
-        return query_ready_replicas(last)
+                return query_ready_replicas(index)
+        return query_ready_replicas(final)
 
     return ready_replicas
 

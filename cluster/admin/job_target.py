@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # How long resharding waits for other operations once there is capacity for the new shards.
-_LONG_TURN_S = 600.0
+_RESHARD_LOCK_TIMEOUT_S = 600.0
 # How long a deletion waits for the shards and replicas. It continues afterward.
 _FORGET_S = 20.0
 
@@ -69,7 +69,7 @@ class JobTarget:
         self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
-        # Finds the problems that a status indicates.
+        # Finds the problems that a status indicates. RunningJob sets this after it has created the target.
         self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
 
     @property
@@ -163,7 +163,7 @@ class JobTarget:
         def run_reshard(operation: RunningOperation) -> ReshardReport:
             def hold_operation_lock() -> AbstractContextManager[None]:
                 return self._operations.hold_operation_lock(
-                    operation, "resharding", timeout_s=_LONG_TURN_S
+                    operation, "resharding", timeout_s=_RESHARD_LOCK_TIMEOUT_S
                 )
 
             return reshard(self._coordinator, shards, operation, hold_operation_lock)
@@ -177,7 +177,7 @@ class JobTarget:
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
         perform = partial(scaling.scale, self._coordinator, workers, replicas)
-        return self._run_operation(operation_names.SCALE, perform, str, is_single=True)
+        return self._run_operation(operation_names.SCALE, perform, summarize=str, is_single=True)
 
     def failover(self, shard: int) -> FailoverReport:
         return self._run_operation(
@@ -245,15 +245,15 @@ class JobTarget:
         self._check_running("forget")
         job = self._job
         model = describe_model(self._job.layout.specs)
-        resolved = resolve_ids(model, feature, ids, job.plan.definition)
-        count = sum(map(len, resolved.values()))
+        ids_by_column = resolve_ids(model, feature, ids, job.plan.definition)
+        count = sum(map(len, ids_by_column.values()))
         checkpoints = [] if job.plan.store is None else self.checkpoints()
 
         is_complete = False
         if not dry_run:
             is_complete = self._journal.record(
                 f"forget {count:,} ID(s) of {feature}",
-                partial(forget, job, resolved, _FORGET_S),
+                partial(forget, job, ids_by_column, _FORGET_S),
                 lambda is_done: "deleted" if is_done else "saved",
             )
 

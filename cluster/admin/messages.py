@@ -1,7 +1,7 @@
 """Convert between report dataclasses and the admin service's protobuf messages.
 
 A report and its message have the same class name and field names, so a new field only needs adding to both.
-Types that protobuf represents differently have converters in _RULES.
+Types that protobuf represents differently have converters in _CUSTOM_CONVERTERS.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 _Report = TypeVar("_Report")
 _Message = TypeVar("_Message", bound="Message")
-_Change = Callable[[Any], Any]
+_Converter = Callable[[Any], Any]
 
 _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
     "training": pb.PAUSABLE_TRAINING,
@@ -104,29 +104,35 @@ class ReportCodec:
     def __init__(self, report: type[Any], message: type[Message]) -> None:
         self.report = report
         self.message = message
-        described = message.DESCRIPTOR.fields_by_name
+        descriptors = message.DESCRIPTOR.fields_by_name
         self._names = [field.name for field in fields(report)]
-        if unpaired := set(self._names) ^ set(described):
+        if unpaired := set(self._names) ^ set(descriptors):
             raise TypeError(
                 f"{report.__name__} and its protobuf message must have the same fields, but differ in "
                 f"{sorted(unpaired)}"
             )
+        # Reads all fields of a report or of a message, as a tuple in the order of `_names`.
         self._values = attrgetter(*self._names)
         # Precompute which fields are optional and which need converting.
-        rules = {name: _field_converters(described[name]) for name in self._names}
-        self._optional = [name for name in self._names if described[name].has_presence]
-        self._field_encoders = [(name, encode) for name, (encode, _) in rules.items() if encode]
-        self._field_decoders = [(name, decode) for name, (_, decode) in rules.items() if decode]
+        converters = {name: _field_converters(descriptors[name]) for name in self._names}
+        self._optional = [name for name in self._names if descriptors[name].has_presence]
+        self._field_encoders = [
+            (name, encode) for name, (encode, _) in converters.items() if encode
+        ]
+        self._field_decoders = [
+            (name, decode) for name, (_, decode) in converters.items() if decode
+        ]
 
     def to_dict(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
-        fields = dict(zip(self._names, self._values(report), strict=True))
+        values = dict(zip(self._names, self._values(report), strict=True))
         for name, encode in self._field_encoders:
-            if fields[name] is not None:
-                fields[name] = encode(fields[name])
-        return fields
+            if values[name] is not None:
+                values[name] = encode(values[name])
+        return values
 
     def decode(self, message: Message) -> Any:
+        """Return the report for a message. An optional field that is unset becomes None."""
         values = dict(zip(self._names, self._values(message), strict=True))
         values |= {name: None for name in self._optional if not message.HasField(name)}
         for name, decode in self._field_decoders:
@@ -135,7 +141,7 @@ class ReportCodec:
         return self.report(**values)
 
 
-def _field_converters(field: Any) -> tuple[_Change | None, _Change | None]:
+def _field_converters(field: Any) -> tuple[_Converter | None, _Converter | None]:
     """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
     # A scalar field needs no conversion, but a repeated one is decoded to a tuple.
@@ -148,25 +154,27 @@ def _field_converters(field: Any) -> tuple[_Change | None, _Change | None]:
         return encode_map, partial(_map_values, decode)
 
     codec = PAIRS.get(kind.name)
-    encode, decode = (codec.to_dict, codec.decode) if codec else _RULES[kind.name]
+    encode, decode = (codec.to_dict, codec.decode) if codec else _CUSTOM_CONVERTERS[kind.name]
     if is_repeated(field):
         return partial(map, encode), lambda values: tuple(map(decode, values))
     return encode, decode
 
 
-def _map_values(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:
-    pairs = sorted(values.items())
-    return dict(pairs) if change is None else {key: change(value) for key, value in pairs}
+def _map_values(convert: _Converter | None, mapping: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return a copy of a mapping, sorted by key, with its values converted unless `convert` is None."""
+    items = sorted(mapping.items())
+    return dict(items) if convert is None else {key: convert(value) for key, value in items}
 
 
 # The (encode, decode) functions of the protobuf types that have no report class.
-_RULES: dict[str, tuple[_Change, _Change]] = {
+_CUSTOM_CONVERTERS: dict[str, tuple[_Converter, _Converter]] = {
     # protobuf 5 accepts no dict for a message in a map.
     "Metric": (lambda value: pb.Metric(value=value), _decode_metric),
     "Pausable": (encode_pause_target, decode_pause_target),
     "Ranges": (encode_ranges, decode_ranges),
 }
-# Nested reports must be listed before the reports that contain them.
+# The codec of each report, by class name. Creating a codec looks up those of its nested reports, so these must be
+# listed before the reports that contain them.
 PAIRS: dict[str, ReportCodec] = {}
 for _kind in (
     InspectedRow,

@@ -53,7 +53,10 @@ class AddressWriter:
         self._has_failed = False
 
     def update(self, addresses: Sequence[str]) -> None:
-        """Write the list if it has changed. An empty list is ignored, because replicas may only be unheard."""
+        """Write the list if it has changed.
+
+        An empty list is ignored, because the replicas may be serving although their heartbeats are missing.
+        """
         if addresses and addresses != self._written_addresses:
             try:
                 self._location.write(ADDRESSES, [f"{address}\n".encode() for address in addresses])

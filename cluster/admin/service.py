@@ -89,11 +89,11 @@ class AdminService(pb_grpc.AdminServicer):
                 raise SpecError(f"cannot show {request.rows:,} rows; request at most {MOST_ROWS:,}")
 
             table = request.table if request.HasField("table") else None
-            slots = self._target.inspect_slot(
+            summaries = self._target.inspect_slot(
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
             )
             return pb.InspectSlotResponse(
-                slots=[report_to_proto(pb.InspectedSlot, slot) for slot in slots]
+                slots=[report_to_proto(pb.InspectedSlot, summary) for summary in summaries]
             )
 
     def ListCheckpoints(  # noqa: N802
@@ -157,6 +157,7 @@ class AdminService(pb_grpc.AdminServicer):
 
     def Scale(self, request: pb.ScaleRequest, context: grpc.ServicerContext) -> pb.ScaleReport:  # noqa: N802
         def handle_request() -> pb.ScaleReport:
+            # ListFields() gives only the fields that are set, whose names are the keywords of scale().
             counts = {field.name: count for field, count in request.ListFields()}
             return report_to_proto(pb.ScaleReport, self._target.scale(**counts))
 
@@ -232,7 +233,7 @@ class AdminService(pb_grpc.AdminServicer):
         *,
         dry_run: bool = False,
     ) -> _Response:
-        """Run a long operation, and log it unless it is a dry run."""
+        """Run a long operation, and log it unless it is a dry run. Reject it if MOST_OPERATIONS are running."""
         with (
             _errors_as_status(f"dry run of {name}" if dry_run else name, context),
             ExitStack() as stack,
@@ -280,12 +281,15 @@ def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
 
 
 def _apply_model_change(job: JobTarget, request: pb.ServeModelsRequest) -> list[ServedModel]:
+    """Make the change that the request names, if any, and return the served models."""
     match request.WhichOneof("change"):
         case "add":
             add = request.add
             store = add.store if add.HasField("store") else None
             # The model's name comes from its job file.
-            source = ModelSource("", add.text, add.file, add.folder, store)
+            source = ModelSource(
+                name="", text=add.text, file=add.file, folder=add.folder, store=store
+            )
             return job.add_model(source, add.share, new_columns=add.new_columns)
         case "share":
             return job.share_model(request.share.name, request.share.share)

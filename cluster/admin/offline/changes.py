@@ -87,19 +87,20 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
     if dry_run:
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
     else:
-        with ExitStack() as lease:
+        with ExitStack() as stack:
             above = catalog.newest_cursor().generation
-            deleted_early = tuple[Cursor, ...]()
+            deleted_early: tuple[Cursor, ...] = ()
             try:
-                lease.enter_context(hold_lease(location, "prune", above=above))
+                stack.enter_context(hold_lease(location, "prune", above=above))
             except StoreUnavailableError:
                 if current_holder(location, clock.now_us()) is not None:
                     raise  # a running job may need any checkpoint
-                # A full disk has no room for the lease. Deleting a manifest damages no other checkpoint.
+                # The disk may be too full for the lease. Make room by deleting a few of the manifests that pruning
+                # would delete anyway. That is safe without the lease, because it damages no other checkpoint.
                 planned = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
                 deleted_early = planned.checkpoints[:_MANIFESTS_PER_LEASE]
                 location.delete([manifest_name(cursor) for cursor in deleted_early])
-                lease.enter_context(hold_lease(location, "prune", above=above))
+                stack.enter_context(hold_lease(location, "prune", above=above))
             plan = prune_store(catalog, limits, now_us=clock.now_us())
             plan = replace(plan, checkpoints=(*deleted_early, *plan.checkpoints))
 
@@ -135,7 +136,7 @@ def reshard(
     newest = CheckpointCatalog(location).newest_cursor()
     if dry_run:
         cursor = Cursor(newest.epoch + 1, newest.generation + 1)
-        return _reshard_report(newest_intact(), shards, cursor, 0.0, dry_run=True)
+        return _reshard_report(newest_intact(), shards, cursor, seconds=0.0, dry_run=True)
 
     with hold_lease(location, "reshard", above=newest.generation) as lease:  # 1
         manifest = newest_intact()
@@ -188,6 +189,7 @@ def export(
     done = 0
 
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
+        # The copy's lists of withdrawals and deletions start their own sequences of versions.
         withdrawals = read_withdrawals(source)
         if len(withdrawals.keys):
             write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)
@@ -201,6 +203,7 @@ def export(
                     lease.renew()
                     on_progress(done, total)
 
+        # as_of() marks the IDs whose rows this checkpoint may still hold, so that a job purges them again.
         deletions = read_deletions(source).as_of(manifest.at.epoch)
         if deletions.ids:
             write_deletions(destination, replace(deletions, version=0), lease.fencing_token)
@@ -210,10 +213,11 @@ def export(
         lease.check()
         encoded = encode_manifest(manifest)
         destination.write(manifest_name(manifest.at), [encoded])  # 3
-    return len(names) + 1, done + len(encoded)
+    return len(names) + 1, done + len(encoded)  # the manifest counts too
 
 
 def _check_destination(source: Location, destination: Location) -> None:
+    """Raise SpecError unless the destination is outside the source, and is empty or an interrupted copy."""
     if destination.is_within(source):
         raise SpecError(f"{destination.url} lies in a store; export to a new folder outside of it")
     names = [info.name for info in destination.list()]

@@ -34,7 +34,10 @@ _UNCHECKED = "the ONNX model was compared with PyTorch only on synthetic inputs,
 def check_exported_module(
     spec: ModelSpec, model: Pipeline, location: Location, manifest: Manifest
 ) -> None:
-    """Compare both runtimes with a checkpoint's weights, if the model has a module. Raises ModelError or StoreError."""
+    """Compare the predictions of ONNX and PyTorch, using a checkpoint's weights. Raises ModelError or StoreError.
+
+    This does nothing unless the model has a PyTorch module, and only warns if the store has no recent examples.
+    """
     if not isinstance(model.core, ModuleModel):
         return
 
@@ -47,14 +50,16 @@ def check_exported_module(
         logger.warning(_UNCHECKED, "the store has no records from recent training")
         return
 
+    # Turn the examples into a batch for the job's model, and find the rows that it needs.
     renamed = renamed_inputs(manifest.description, describe_model(spec.shards))
     batch = examples.batch(model.spec.layout, renamed)
     lookups = LookupBuilder(model.spec.layout.tables).build(batch)
     fids = {table: lookup.fids for table, lookup in lookups.items()}
 
+    # Read only those rows and the dense variables, and convert them to the job's model without resetting any.
     all_fids = np.unique(np.concatenate([*fids.values()]))
-    excerpt = read_excerpt(location, manifest, all_fids, lambda *_: None)
-    converted = build_reset_filter(manifest, spec.shards, ()).filter_block(excerpt)
+    excerpt = read_excerpt(location, manifest, all_fids, on_progress=lambda *_: None)
+    converted = build_reset_filter(manifest, spec.shards, reset=()).filter_block(excerpt)
     weights = excerpt_weights(converted, spec.shards).pull(fids)
 
     prepared = replace(batch, dense=model.prepare(batch.dense, weights.dense))

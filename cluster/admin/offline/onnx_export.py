@@ -44,7 +44,7 @@ _ASSETS = Path(__file__).with_name("assets")
 
 
 def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
-    """Return the contents of the ONNX export's files by name. Raises SpecError or StoreError."""
+    """Return the contents of the ONNX export's files by name. `job` is the job file. Raises SpecError or StoreError."""
     try:
         loaded = load_job(job)
         require_compatible(loaded.document, "ONNX export")
@@ -53,22 +53,22 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
         # The graph contains only the dense variables, so no rows are loaded.
         dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
 
-        plan = checkpoint.spec
-        model = Pipeline.from_model(checkpoint.spec.make_model())
-        inputs = GraphInputs.from_layout(plan.examples.features.layout, model.width_of, dense)
+        spec = checkpoint.spec
+        model = Pipeline.from_model(spec.make_model())
+        inputs = GraphInputs.from_layout(spec.examples.features.layout, model.width_of, dense)
         outputs = model.loss.to_onnx(model.to_onnx(inputs))
-        value = plan.examples.features.value
+        value = spec.examples.features.value
         if value is not None:
             outputs = concat_tensors([outputs, _value_to_onnx(value, outputs)])
-        graph = outputs.graph.serialize("predictions", outputs, len(_output_names(plan)))
-        check_exported_module(plan, model, location, manifest)
+        graph = outputs.graph.serialize("predictions", outputs, len(_output_names(spec)))
+        check_exported_module(spec, model, location, manifest)
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error
 
     return {
         "model.onnx": graph,
         "inputs.json": json.dumps(
-            _describe_inputs(plan, model.row_width, table_file_names(manifest)), indent=2
+            _describe_inputs(spec, model.row_width, table_file_names(manifest)), indent=2
         ).encode(),
         **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
     }
@@ -76,11 +76,12 @@ def build_onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[
 
 def _require_stored_labels(checkpoint: Checkpoint) -> None:
     """Raise IncompatibleModelError if the job's labels need other rows, because rows are exported as stored."""
-    job = describe_model(checkpoint.spec.shards)
-    if plan_labels(checkpoint.manifest.description, job, ()).tables:
+    stored_model = checkpoint.manifest.description
+    job_model = describe_model(checkpoint.spec.shards)
+    if plan_labels(stored_model, job_model, ()).tables:
         raise IncompatibleModelError(
             checkpoint.location.url,
-            describe_label_changes(checkpoint.manifest.description, job),
+            describe_label_changes(stored_model, job_model),
             "give --job the job file that trained this checkpoint, or run trilith train first",
         )
 
@@ -103,14 +104,18 @@ def _value_to_onnx(value: ValueFormula, predictions: Value) -> Value:
     return concat_tensors(terms).sum(1, keepdims=True)
 
 
-def _output_names(plan: ModelSpec) -> tuple[str, ...]:
-    names = plan.examples.output_names
-    return names if plan.examples.features.value is None else (*names, EXPECTED_VALUE)
+def _output_names(spec: ModelSpec) -> tuple[str, ...]:
+    names = spec.examples.output_names
+    return names if spec.examples.features.value is None else (*names, EXPECTED_VALUE)
 
 
 def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
-    """Describe the pair counts for assets/features.py, with each key as (feature ID prefix, members)."""
-    # The first key has no members, and counts all examples. A salt of None marks a member that is an ID.
+    """Describe the pair counts for assets/features.py.
+
+    A key is a feature or a pair of features, its *members*, whose values have label counts. Each key is listed as
+    (feature ID prefix, members). The first key has no members, and counts all examples.
+    """
+    # Only numeric members have a salt, so None marks a member that is an ID.
     members = [
         [member._asdict() | {"salt": getattr(member, "salt", None)} for member in key]
         for key in ((), *pairs.counted)
@@ -125,40 +130,42 @@ def _describe_crossed_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     }
 
 
-def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
+def _describe_inputs(spec: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
     """Return the contents of inputs.json. `files` maps each table to its Parquet file."""
-    spec = plan.examples.features
-    shard = plan.shards[0]
-    for table in spec.tables.keys() - files.keys():
+    features = spec.examples.features
+    shard = spec.shards[0]
+    missing_tables = features.tables.keys() - files.keys()
+    if missing_tables:
         raise SpecError(
-            f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"
+            f"the checkpoint has no table {next(iter(missing_tables))}; give --job the job file that trained this checkpoint"
         )
 
     numbers: dict[str, dict[str, Any]] = {}
-    for dense in spec.dense:
+    for dense in features.dense:
         numbers[dense.name] = {"kind": dense.kind, **dense.identity_settings()}
         if isinstance(dense, Numeric):
             numbers[dense.name]["number_format"] = dense.number_format
             numbers[dense.name]["ignore_invalid"] = dense.ignore_invalid
 
     pairs = None
-    if spec.pair_counts is not None:
-        pairs = _describe_crossed_keys(spec.pair_counts, files[spec.pair_counts.table])
+    if features.pair_counts is not None:
+        pairs = _describe_crossed_keys(features.pair_counts, files[features.pair_counts.table])
 
+    # assets/features.py explains the members that it reads in its docstring.
     return {
-        "predictions": _output_names(plan),
+        "predictions": _output_names(spec),
         "width": width,
         "ids": {
             feature.name: {"kind": feature.kind, **feature.identity_settings(), **asdict(field)}
-            for feature, field in zip(spec.fid_features, spec.layout.fields, strict=True)
+            for feature, field in zip(features.fid_features, features.layout.fields, strict=True)
         },
         "numbers": numbers,
         "pairs": pairs,
-        "held": spec.held,
-        "computed": [feature.name for feature in spec.computed],
-        "rounds_fractions": spec.missing.rounds_fractions,
-        "missing": [*map(spec.missing.canonical, spec.missing.texts)],
-        "missing_numbers": [*spec.missing.texts, *spec.missing.in_numbers],
+        "held": features.held,
+        "computed": [feature.name for feature in features.computed],
+        "rounds_fractions": features.missing.rounds_fractions,
+        "missing": [*map(features.missing.canonical, features.missing.texts)],
+        "missing_numbers": [*features.missing.texts, *features.missing.in_numbers],
         "seed": shard.seed,
         "tables": {
             table.name: {
@@ -171,6 +178,6 @@ def _describe_inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict
                 ],
             }
             for table in shard.tables
-            if table.name in spec.tables
+            if table.name in features.tables
         },
     }

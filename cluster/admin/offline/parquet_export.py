@@ -48,14 +48,14 @@ if TYPE_CHECKING:
 DESCRIPTION = "model.json"
 _FORMAT_VERSION = 1
 _DENSE = "dense.parquet"
-_COUNTED = "statistics.parquet"
+_STATISTICS = "statistics.parquet"
 # Reserved slots of the statistics table. A test checks them against model.features.statistics.
 _SHARED_SLOTS = {65_533: "(all)", 65_534: "(pair)", 65_535: "(after)"}
 # A feature ID holds its slot, which numbers the feature, above this many bits that identify the value.
-_SLOT_BITS = 48
-_IDENTITY_MASK = (1 << _SLOT_BITS) - 1
+_IDENTITY_BITS = 48
+_IDENTITY_MASK = (1 << _IDENTITY_BITS) - 1
 _MEMORY_BYTES = 256 << 20
-_STRANGE = re.compile(r"[^A-Za-z0-9_-]+")
+_UNSAFE_IN_FILE_NAME = re.compile(r"[^A-Za-z0-9_-]+")
 _ABOUT = (
     "One checkpoint of a Trilith model. To look up a feature value, find the row with the feature's slot and "
     "the value's id. The id is the value itself for non-negative integers below 2^48, and otherwise the low 48 "
@@ -76,6 +76,8 @@ def _as_binary_file(out: FileWriter) -> IO[Any]:
 
 
 class _Sink(io.RawIOBase):
+    """A store's file writer, as the file object that pyarrow needs. Closing it leaves the writer open."""
+
     def __init__(self, out: FileWriter) -> None:
         self._out = out
 
@@ -110,13 +112,14 @@ def export_parquet(
     reader = CheckpointReader(source, manifest)
     files = table_file_names(manifest)
     tables_to_read = [*files, *inspectable_state_tables(manifest)]
-    counts = dict.fromkeys(files, 0)
+    row_counts = dict.fromkeys(files, 0)
     # The export omits the rows of deleted IDs and their label counts. model.json lists only the IDs themselves.
-    deleted = deleted_fids = _deleted_fids(source, manifest)
-    if len(deleted):
+    deleted_fids = _deleted_fids(source, manifest)
+    omitted_keys = deleted_fids
+    if len(deleted_fids):
         from trilith.model.deleted_ids import label_count_keys
 
-        deleted = np.append(deleted, label_count_keys(deleted))
+        omitted_keys = np.append(deleted_fids, label_count_keys(deleted_fids))
 
     with ExitStack() as stack:
         writers = {}
@@ -126,26 +129,27 @@ def export_parquet(
             writers[table] = stack.enter_context(pq.ParquetWriter(sink, schema))
         statistics_file = _StatisticsFile(manifest, destination, stack)
 
-        # Read one range of buckets at a time, to bound the memory.
+        # Read one range of buckets at a time, to bound the memory. A range's stored size is about a third of
+        # `memory_bytes`, which leaves room for the copies that filtering and converting its rows make.
         bucket_ranges = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
         for done, buckets in enumerate(bucket_ranges, start=1):
             tables = reader.read_rows(*buckets, tables_to_read)
             for table, stored in tables.items():
-                is_deleted = np.isin(stored.fids, deleted)
-                if is_deleted.any():
-                    tables[table] = select_rows(stored, np.flatnonzero(~is_deleted), np.arange(0))
+                is_omitted = np.isin(stored.fids, omitted_keys)
+                if is_omitted.any():
+                    kept = np.flatnonzero(~is_omitted)
+                    tables[table] = select_rows(stored, kept, removed=np.arange(0))
 
             # Take out the tables of names and of statistics. Each remaining table has its own file.
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
             for table, rule in counter_tables(manifest).items():
                 rows = tables.pop(table, None)
                 if rows is not None:
-                    statistics_file.write(
-                        rule, rows, _unexpired_mask(reader, manifest, table, rows), names
-                    )
+                    alive = _unexpired_mask(reader, manifest, table, rows)
+                    statistics_file.write(rule, rows, alive, names)
             for table, rows in tables.items():
                 alive = _unexpired_mask(reader, manifest, table, rows)
-                counts[table] += int(alive.sum())
+                row_counts[table] += int(alive.sum())
                 if alive.any():
                     writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
             on_progress(done, len(bucket_ranges))
@@ -153,7 +157,7 @@ def export_parquet(
     _write_dense(reader, destination)
     for name, content in (beside or {}).items():
         destination.write(name, [content])
-    description = _export_metadata(manifest, files, counts) | {"deleted": deleted_fids.tolist()}
+    description = _export_metadata(manifest, files, row_counts) | {"deleted": deleted_fids.tolist()}
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
@@ -161,14 +165,15 @@ def export_parquet(
 
 def _deleted_fids(source: Location, manifest: Manifest) -> U64:
     """Return the feature IDs of the store's deleted IDs."""
-    ids = read_deletions(source).ids
-    keys = [np.empty(0, np.uint64)]
+    # The store lists identities by column. Each feature that reads such a column gives them its own slot.
+    identities = read_deletions(source).ids
+    fids = [np.empty(0, np.uint64)]
     for feature in manifest.description.features or ():
         column = dict(feature.settings).get("column", "")
         has_ids = feature.kind in ("categorical", "multi_valued", "sequence")
-        if has_ids and column in ids and feature.slot is not None:
-            keys.append(ids[column] | np.uint64(feature.slot << _SLOT_BITS))
-    return np.concatenate(keys)
+        if has_ids and column in identities and feature.slot is not None:
+            fids.append(identities[column] | np.uint64(feature.slot << _IDENTITY_BITS))
+    return np.concatenate(fids)
 
 
 class _StatisticsFile:
@@ -183,23 +188,27 @@ class _StatisticsFile:
     def write(
         self, rule: WindowedCounters, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
     ) -> None:
+        """Append the rows of one statistics table that are `alive`. The first call creates the file."""
         described = self._manifest.description
         now_s = self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
         counters = decode_counters(rule, rows.weights[alive], described.features, now_s)
-        slots = fids >> np.uint64(_SLOT_BITS)
+        slots = fids >> np.uint64(_IDENTITY_BITS)
         owners = (feature for feature in described.features or () if not feature.borrows_rows)
-        titles = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS
-        last = dict(zip(counters.outcomes, counters.last_s.T, strict=True))
+        feature_names = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS
+        last_s_by_outcome = dict(zip(counters.outcomes, counters.last_s.T, strict=True))
 
         columns: dict[str, Any] = {
             "fid": pa.array(fids),
             "slot": pa.array(slots.astype(np.uint16)),
-            "feature": pa.array([titles.get(slot) for slot in slots.tolist()], pa.string()),
+            "feature": pa.array([feature_names.get(slot) for slot in slots.tolist()], pa.string()),
             "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
             "name": pa.array(read_checkpoint_names(fids, names), pa.string()),
             "first_seen": _timestamp_array(counters.first_s),
-            **{f"last_{name}": _timestamp_array(seconds) for name, seconds in last.items()},
+            **{
+                f"last_{name}": _timestamp_array(seconds)
+                for name, seconds in last_s_by_outcome.items()
+            },
         }
         for window, window_s in enumerate(counters.windows_s):
             for outcome, name in enumerate(counters.outcomes):
@@ -211,7 +220,7 @@ class _StatisticsFile:
 
         batch = pa.RecordBatch.from_pydict(columns)
         if self._writer is None:
-            sink = _as_binary_file(self._stack.enter_context(self._destination.writer(_COUNTED)))
+            sink = _as_binary_file(self._stack.enter_context(self._destination.writer(_STATISTICS)))
             self._writer = self._stack.enter_context(pq.ParquetWriter(sink, batch.schema))
         self._writer.write_batch(batch)
 
@@ -226,7 +235,7 @@ def table_file_names(manifest: Manifest) -> dict[str, str]:
     files: dict[str, str] = {}
     pairs = [PAIRS] if PAIRS in manifest.description.tables else []
     for table in (*embedding_tables(manifest), *pairs):
-        plain = _STRANGE.sub("-", table.removeprefix("@"))[:100] or "table"
+        plain = _UNSAFE_IN_FILE_NAME.sub("-", table.removeprefix("@"))[:100] or "table"
         name = f"rows-{plain}.parquet"
         files[table] = name if name not in files.values() else f"rows-{plain}-{len(files)}.parquet"
     return files
@@ -248,8 +257,9 @@ def _schema(width: int) -> pa.Schema:
 def _unexpired_mask(
     reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta
 ) -> Bool:
+    """Return which rows have not expired. Each slot of the table has its own rule."""
     alive = np.ones(rows.fids.size, np.bool_)
-    slots = rows.fids >> np.uint64(_SLOT_BITS)
+    slots = rows.fids >> np.uint64(_IDENTITY_BITS)
     for slot in manifest.description.tables[table].slots:
         is_in_slot = slots == slot
         if is_in_slot.any():
@@ -260,21 +270,29 @@ def _unexpired_mask(
 def _rows_to_batch(
     manifest: Manifest, table: str, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
 ) -> pa.RecordBatch:
+    """Convert the rows that are `alive` to the columns of _schema(). `names` holds the tables of names."""
     width = manifest.description.tables[table].width
     fids: U64 = rows.fids[alive]
-    slots = fids >> np.uint64(_SLOT_BITS)
-    features = (f for f in manifest.description.features or () if not f.borrows_rows)
-    titles = {feature.slot: feature.name for feature in features if table in (feature.table, PAIRS)}
-    titles.update(_SHARED_SLOTS.items())
-    known, codes = np.unique(slots, return_inverse=True)
-    named: Any = pa.array([titles.get(slot) for slot in known.tolist()], pa.string())
+    slots = fids >> np.uint64(_IDENTITY_BITS)
+
+    # A slot is named after the feature that owns its rows. The table of pair counts has the slots of all features.
+    owners = (
+        feature for feature in manifest.description.features or () if not feature.borrows_rows
+    )
+    feature_names = {owner.slot: owner.name for owner in owners if table in (owner.table, PAIRS)}
+    feature_names.update(_SHARED_SLOTS.items())
+    distinct_slots, codes = np.unique(slots, return_inverse=True)
+    dictionary: Any = pa.array(
+        [feature_names.get(slot) for slot in distinct_slots.tolist()], pa.string()
+    )
+
     weights: Any = pa.array(np.ascontiguousarray(rows.weights[alive]).reshape(-1))
     seconds: Any = pa.array(rows.last_seen_s[alive].astype(np.int64))
 
     arrays: list[Any] = [
         pa.array(fids),
         pa.array(slots.astype(np.uint16)),
-        pa.DictionaryArray.from_arrays(pa.array(codes.reshape(-1).astype(np.int32)), named),
+        pa.DictionaryArray.from_arrays(pa.array(codes.reshape(-1).astype(np.int32)), dictionary),
         pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
         pa.array(read_checkpoint_names(fids, names), pa.string()),
         seconds.cast(pa.timestamp("s", "UTC")),
@@ -326,7 +344,7 @@ def _export_metadata(
             for name, table in described.tables.items()
             if name in files
         },
-        **({"statistics": {"file": _COUNTED}} if counter_tables(manifest) else {}),
+        **({"statistics": {"file": _STATISTICS}} if counter_tables(manifest) else {}),
         "dense": {
             "file": _DENSE,
             "variables": {

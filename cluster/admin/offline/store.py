@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 _US_PER_S = 1_000_000
 # A new coordinator starts its admin service only after it has found the job's processes.
-_STARTS_S = 30.0
+_COORDINATOR_START_S = 30.0
 _CONNECT_S = 2.0
 
 
@@ -48,7 +48,8 @@ _CONNECT_S = 2.0
 class OfflineStore:
     """A checkpoint store opened directly by this process. Methods raise StoreError or SpecError.
 
-    Pruning and resharding take the store's lease first, to exclude other writers.
+    Pruning, resharding, deleting IDs and withdrawing items take the store's lease first, to exclude other writers.
+    The arguments `which` and `at` select a checkpoint by its epoch or by the name of a snapshot.
     """
 
     location: Location
@@ -256,21 +257,21 @@ class OfflineStore:
         except FileMissingError:  # an exported snapshot, or the store of an older release
             definition = None
 
-        resolved = resolve_ids(newest.description, feature, ids, definition)
+        ids_by_column = resolve_ids(newest.description, feature, ids, definition)
         other_models = [source.name for source in read_serving_record(location).sources]
         remaining = tuple(
-            remaining_data(newest.description, feature, self.checkpoints(), other_models, None)
+            remaining_data(newest.description, feature, self.checkpoints(), other_models, plan=None)
         )
 
         if not dry_run:
             with hold_lease(location, "forget", above=newest.at.generation) as lease:
-                deletions = read_deletions(location).with_ids(resolved)
+                deletions = read_deletions(location).with_ids(ids_by_column)
                 write_deletions(location, deletions, lease.fencing_token)
                 # Reading the sample applies the new deletions.
                 write_recent_examples(location, read_intact_examples(location))
                 lease.check()
 
-        count = sum(map(len, resolved.values()))
+        count = sum(map(len, ids_by_column.values()))
         return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)
 
     def change_withdrawals(self, change: WithdrawalChange) -> None:
@@ -382,6 +383,7 @@ def _coordinator_wait_message(
     """Return a progress message if the store's lock shows that a coordinator may soon be back, else None.
 
     Coordinators are not replaced in single-process jobs, after a clean exit, or once the lock has expired.
+    Otherwise a coordinator is awaited if it has died, has only just started, or accepts no connections.
     `may_connect` allows probing the admin service of a coordinator on another machine.
     """
     if record is None or record.released or not record.holder.is_replaced_on_failure:
@@ -400,9 +402,10 @@ def _coordinator_wait_message(
             f"the coordinator of {job} has died ({process}); Ray restarts it if its head node is up"
         )
     if holder.admin is None:
-        is_new = now_us < record.taken_us + _STARTS_S * _US_PER_S
+        is_new = now_us < record.taken_us + _COORDINATOR_START_S * _US_PER_S
         return f"the coordinator of {job} is starting ({process})" if is_new else None
 
+    # is_running() gives None if this machine cannot see the holder's process.
     is_liveness_unknown = holder.is_running() is None
     if is_liveness_unknown and may_connect and not _accepts_connections(record):
         return f"the coordinator of {job} does not respond ({process}); it may be slow, cut off or restarting"

@@ -6,6 +6,15 @@ as in logged impressions).
 
 Each value is interpreted as in Trilith, or raises ValueError. Some formats that Trilith accepts, such as "$5"
 or a list inside a string, are not supported.
+
+The conversion uses these members of inputs.json:
+    ids, numbers       the settings of each ID feature and each numeric feature, by name
+    tables, seed       each table's Parquet file, served precision and initializer; the initializers' seed
+    pairs              the keys and the file of the pair counts, or null
+    held               constant values, by feature name, which replace those of the examples
+    computed           the columns that a server computes from others
+    missing            the strings that stand for a missing ID; missing_numbers has those for a missing number
+    rounds_fractions   whether fractions are rounded to float32 before they become IDs or inputs
 """
 
 import json
@@ -58,14 +67,16 @@ def fids_of(name, example):
     # A cross has one ID for each combination of its members' IDs, which are hashed together from left to right.
     if kind == "cross":
         members = product(*(fids_of(member, example) for member in feature["of"]))
-        return [
-            reduce(lambda a, b: prefix | _hash(_hash(a) * GOLDEN ^ b) & IDENTITY, combination)
-            for combination in members
-        ]
+
+        def combine(left, right):
+            return prefix | (_hash((_hash(left) * GOLDEN) ^ right) & IDENTITY)
+
+        return [reduce(combine, combination) for combination in members]
 
     with _blaming(name):
         if kind == "history":
-            values = _several(_needed(example, f"{name} as served"), None)[: feature["longest"]]
+            history = _several(_needed(example, f"{name} as served"), separator=None)
+            values = history[: feature["longest"]]
         elif kind in ("hour_of_day", "day_of_week"):
             time = _local_time(feature, _needed(example, "event_ts_us"))
             return [prefix | (time.hour if kind == "hour_of_day" else time.weekday())]
@@ -79,6 +90,7 @@ def fids_of(name, example):
         fids = [prefix | _identity(_text(value)) for value in values]
         if kind == "history":
             return fids
+        # A deleted ID gets the embedding of an unknown ID.
         return [fid ^ STRANGER_SALT if fid in DELETED else fid for fid in fids]
 
 
@@ -140,7 +152,8 @@ def numbers_of(example):
     inputs = []
     for name, feature in INPUTS["numbers"].items():
         if feature["kind"] == "pair count":
-            if len(inputs) == INPUTS["pairs"]["first"]:  # all pair counts are added at once
+            # "first" is the index of the first pair count among the inputs. All of them are added there at once.
+            if len(inputs) == INPUTS["pairs"]["first"]:
                 inputs += _pair_counts(example, inputs)
             continue
 
@@ -173,7 +186,7 @@ def _is_deleted_id(column, example):
 def _amount(feature, value):
     """Convert a value to a float, without the unit of the feature's number_format."""
     if feature.get("number_format") and isinstance(value, str):
-        # "#" stands for digits. The format has a prefix, then the thousands separator, and ends with a suffix.
+        # "#" stands for digits. For example, "#,###.# km" has no prefix, the thousands separator "," and the suffix "km".
         before, separator, *_, after = map(str.strip, feature["number_format"].split("#"))
         digits = value.strip().removeprefix(before).removesuffix(after).strip()
         english = digits.translate(str.maketrans(",.", ".,")) if separator == "." else digits
@@ -221,13 +234,16 @@ def _rows(table):
 
 
 def _pair_counts(example, numbers):
-    """Return three inputs for each label and counted key. `numbers` are the example's other inputs."""
+    """Return three inputs for each label and counted key. `numbers` are the example's other inputs.
+
+    A key is a feature or a pair of features, its members. The table has label counts for each of its values.
+    """
     fids, counts = _pair_rows()
     rows = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1]))
     for row, (prefix, members) in zip(rows, INPUTS["pairs"]["keys"], strict=True):
         codes = [_code(member, example, numbers) for member in members]
         first, second = [*codes, 0, 0][:2]  # a key has up to two members
-        fid = np.uint64(prefix | _mix(_mix(first) ^ second) & IDENTITY)
+        fid = np.uint64(prefix | (_mix(_mix(first) ^ second) & IDENTITY))
         index = np.searchsorted(fids, fid)
         if index < len(fids) and fids[index] == fid:
             row[:] = counts[index]
@@ -237,10 +253,11 @@ def _pair_counts(example, numbers):
     for column in range(1, rows.shape[1], 2):
         # Scale the label's counts so that their total over all examples equals that of column 0.
         scale = rows[0, 0] / rows[0, column] if rows[0, column] else 1
-        (weight, hits), *keys = rows[:, column : column + 2] * scale
+        (overall_total, overall_positives), *key_counts = rows[:, column : column + 2] * scale
 
-        rate = (min(hits, weight) + 0.5) / (weight + 1)
-        for total, positives in keys:
+        # Half a positive and half a negative keep the overall rate strictly between 0 and 1.
+        rate = (min(overall_positives, overall_total) + 0.5) / (overall_total + 1)
+        for total, positives in key_counts:
             positives = max(positives, 0)
             negatives = max(total - positives, 0)
             prior = INPUTS["pairs"]["prior"]
@@ -248,7 +265,9 @@ def _pair_counts(example, numbers):
             above = positives / rate
             below = negatives / (1 - rate)
             inputs.append(math.log1p(above) - math.log1p(below))
-            if prior:  # a numeric label
+            # Only a numeric label has a prior. Its other two inputs are whether the key was seen, and the log ratio
+            # shrunk by the prior. Those of a binary label are whether the key had a positive, and a negative.
+            if prior:
                 inputs += [
                     positives + negatives > 1e-3,
                     math.log((prior + above) / (prior + below)),
@@ -265,15 +284,19 @@ def _code(member, example, numbers):
         return fids_of(member["name"], example)[0]
     # Adding 0.0 turns -0.0 into 0.0, so that both have the same bits.
     x = np.float32(numbers[member["column"]] + 0.0)
-    bits = member["ignored_bits"]
-    # The bucket is the float's leading bits or, if no bits are ignored, the number of edges up to x. NaN gets 2**32,
-    # which no other bucket reaches.
-    bucket = int(x.view(np.uint32)) >> bits if bits else sum(float(x) >= e for e in member["edges"])
-    return member["salt"] + (1 << 32 if np.isnan(x) else bucket)
+    ignored_bits = member["ignored_bits"]
+    if np.isnan(x):
+        bucket = 1 << 32  # no number reaches this bucket
+    elif ignored_bits:
+        bucket = int(x.view(np.uint32)) >> ignored_bits
+    else:
+        bucket = sum(float(x) >= edge for edge in member["edges"])
+    return member["salt"] + bucket
 
 
 @cache
 def _pair_rows():
+    """Return the sorted keys of the pair counts, and their counts [keys, width]."""
     rows = pq.read_table(HERE / INPUTS["pairs"]["file"], columns=["fid", "weights"]).sort_by("fid")
     counts = rows["weights"].combine_chunks().flatten().to_numpy()
     return rows["fid"].to_numpy(), counts.reshape(-1, INPUTS["pairs"]["width"])
@@ -284,26 +307,29 @@ def _rounded(weights, served_as, rows):
     if served_as == "float16":
         return np.clip(weights, -65_504, 65_504).astype(np.float16).astype(np.float32)
     if served_as == "int8":
-        # Each row has one scale, which is rounded up to a bfloat16.
+        # Each row has one scale, which is rounded up to a bfloat16: a float32 whose low 16 bits are zero.
         bits = (np.abs(weights).max(axis=1, keepdims=True) / np.float32(127)).view(np.uint32)
         scales = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
         return np.rint(weights / np.where(scales > 0, scales, 1)) * scales
     if served_as == "q2.13":
         # Rounding is stochastic, with SplitMix64 noise from the ID, its last use and the column.
         seconds = rows["last_seen"].cast(pa.timestamp("s", "UTC")).cast(pa.int64()).fill_null(0)
-        mixed = rows["fid"].to_numpy() ^ seconds.to_numpy().astype(np.uint64) * np.uint64(GOLDEN)
-        mixed = mixed[:, None] + np.arange(1, weights.shape[1] + 1, dtype=np.uint64) * np.uint64(
-            GOLDEN
-        )
+        golden = np.uint64(GOLDEN)
+        row_seeds = rows["fid"].to_numpy() ^ (seconds.to_numpy().astype(np.uint64) * golden)
+        columns = np.arange(1, weights.shape[1] + 1, dtype=np.uint64)
+        mixed = row_seeds[:, None] + columns * golden
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-            mixed = (mixed ^ mixed >> np.uint64(shift)) * np.uint64(factor)
-        steps = np.floor(weights * 2.0**13 + (mixed >> np.uint64(11)) * 2.0**-53)
+            mixed = (mixed ^ (mixed >> np.uint64(shift))) * np.uint64(factor)
+        noise = (mixed >> np.uint64(11)) * 2.0**-53  # the top 53 bits, as a number in [0, 1)
+        # A weight is a 16-bit count of steps of 2**-13.
+        steps = np.floor(weights * 2.0**13 + noise)
         return (np.clip(steps, -32_767, 32_767) / 2**13).astype(np.float32)
     return weights
 
 
 @contextmanager
 def _blaming(name):
+    """Turn an error in the context into a ValueError that names the feature."""
     try:
         yield
     except (ValueError, TypeError, OverflowError) as error:
@@ -320,6 +346,7 @@ def _member(value, column):
         return None
     if column in value:
         return value[column]
+    # A member's own name may contain dots, so try to split the column at each of them.
     for dot, character in enumerate(column):
         if character == "." and column[:dot] in value:
             member = _member(value[column[:dot]], column[dot + 1 :])
@@ -363,6 +390,7 @@ def _is_missing(feature, value):
 
 
 def _single(value):
+    """Unwrap a list of at most one value, and return anything else unchanged. Raises ValueError."""
     if isinstance(value, list | tuple):
         if len(value) > 1:
             raise ValueError(f"{value!r:.80} has several values; give one")
@@ -376,6 +404,7 @@ def _several(raw, separator):
 
 
 def _split(raw, separator):
+    """Return a value or a list as a flat list, with its strings split at `separator`, if there is one."""
     values = list(raw) if isinstance(raw, list | tuple) else [raw]
     for value in values:
         if isinstance(value, str) and BRACKETED.match(value):
@@ -387,7 +416,7 @@ def _split(raw, separator):
 
 
 def _statistic(feature, name, example):
-    number = _number(example.get(name), ())
+    number = _number(example.get(name), missing=())
     # Only a mean can be unknown to a server.
     if math.isnan(number) and not (feature["measure"] == "mean" and name in example):
         raise _not_filled_in(name)
@@ -395,6 +424,7 @@ def _statistic(feature, name, example):
 
 
 def _vector(feature, value):
+    """Return the inputs of a vector feature, which are zeros if it is missing. Raises ValueError."""
     size = feature["size"]
     if value is None or (isinstance(value, list | tuple) and not value):
         return [0.0] * size
@@ -407,7 +437,8 @@ def _vector(feature, value):
 
 
 def _local_time(feature, event_ts_us):
-    # From 1990 to 2106, in seconds or milliseconds.
+    """Return an event time as a datetime in the feature's time zone. Raises ValueError."""
+    # Reject a time that lies between 1990 and 2106 if it is read as seconds or milliseconds.
     is_other_unit = any(631_152_000 <= event_ts_us // per_s < 1 << 32 for per_s in (1, 1_000))
     if is_other_unit or not 0 <= event_ts_us // 1_000_000 < 1 << 32:
         raise ValueError(f"event_ts_us is {event_ts_us}; give microseconds since the Unix epoch")
@@ -430,7 +461,8 @@ def _text(value):
     if whole := re.fullmatch(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?", text):
         text = "0" if whole[1] == "-0" else whole[1]
     text = text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
-    is_missing = value is None or value != value or text in INPUTS["missing"]
+    is_nan = value != value
+    is_missing = value is None or is_nan or text in INPUTS["missing"]
     return "" if is_missing else text
 
 
@@ -443,6 +475,7 @@ def _round_fraction(text):
     number = float(text)
     rounded = np.float32(number)
     decimals = match[1]  # None in scientific notation
+    # Only long fractions and widened float32s are respelled. For example, 0.10000000149011612 becomes 0.1.
     is_long = not decimals or len(decimals) > 6 or abs(number) < 1e-4
     is_widened_float32 = text == repr(float(rounded))
     if (is_long and abs(number) < 100_000) or is_widened_float32:
@@ -468,13 +501,16 @@ def _number(value, missing=None):
 
 
 def _round(x):
+    """Round to float32 if the model rounds fractions. From 2**24 on, that would merge distinct integers."""
     return float(np.float32(x)) if INPUTS["rounds_fractions"] and abs(x) < 1 << 24 else x
 
 
 def _identity(text):
     """Return a value's 48-bit identity. An integer that fits is its own identity, and other values are hashed."""
-    if re.fullmatch(r"-?(0|[1-9][0-9]{0,19})", text) and -(1 << 63) <= int(text) <= WORD:
-        return int(text) if 0 <= int(text) <= IDENTITY else _hash(int(text)) & IDENTITY
+    is_integer = re.fullmatch(r"-?(0|[1-9][0-9]{0,19})", text)
+    if is_integer and -(1 << 63) <= int(text) <= WORD:
+        number = int(text)
+        return number if 0 <= number <= IDENTITY else _hash(number) & IDENTITY
     return xxh3_64_intdigest(text.encode()) & IDENTITY
 
 
@@ -487,6 +523,7 @@ def _bucket(feature, x):
         return str(bisect_right(feature["boundaries"], x, key=_round))
     if feature["buckets"] == "log2":
         return str(int(math.copysign(math.log2(1 + abs(x)), x)))
+    # A number up to 2 has its floor as its bucket. The buckets of larger ones follow from 3 on, by log(x) squared.
     return str(int(math.log(x) ** 2) + 3 if x > 2 else max(math.floor(x), -(1 << 47)))
 
 
@@ -507,11 +544,10 @@ def _scaled(feature, x):
     if transform == "signed_log1p":
         x = math.copysign(math.log1p(abs(x)), x)
     elif transform == "log1p":
-        x = (
-            math.log1p(-0.999) - math.log1p(-0.999 - x)
-            if is_learned and x < -0.999
-            else math.log1p(x)
-        )
+        if is_learned and x < -0.999:
+            x = math.log1p(-0.999) - math.log1p(-0.999 - x)
+        else:
+            x = math.log1p(x)
     elif transform == "sqrt":
         x = -math.sqrt(-x) if is_learned and x < 0 else math.sqrt(x)
 
@@ -529,5 +565,5 @@ def _mix(word):
     """Scramble a 64-bit word with the finalizer of MurmurHash3."""
     word &= WORD
     for factor in (0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53):
-        word = (word ^ word >> 33) * factor & WORD
-    return word ^ word >> 33
+        word = ((word ^ (word >> 33)) * factor) & WORD
+    return word ^ (word >> 33)
