@@ -93,7 +93,12 @@ class Hold:
 class Publishing:
     """Whether replicas receive new model versions. An operator or the anomaly guard can suspend publishing.
 
-    since_us: When publishing stopped. pinned: The checkpoint of a pause, or of a hold that ended during it.
+    HoldManager is the only writer. Other threads read the fields without a lock.
+
+    is_paused: Whether an operator has paused publishing.
+    hold: The guard's hold, which is independent of the pause.
+    since_us: The wall time at which publishing stopped.
+    pinned: The checkpoint of a pause, or of a hold that ended during it.
     others: The checkpoints of the served models that other jobs train, by name.
     """
 
@@ -108,8 +113,9 @@ class Publishing:
         """The checkpoint of the job's own model that replicas must serve, or None to keep their weights."""
         hold = self.hold
         # If both a pause and a hold name a checkpoint, the older one applies.
-        found = (self.pinned, None if hold is None else hold.checkpoint)
-        return min((at for at in found if at is not None), key=age_sort_key, default=None)
+        hold_checkpoint = None if hold is None else hold.checkpoint
+        checkpoints = [at for at in (self.pinned, hold_checkpoint) if at is not None]
+        return min(checkpoints, key=age_sort_key, default=None)
 
     @property
     def is_enabled(self) -> bool:
@@ -117,7 +123,12 @@ class Publishing:
 
 
 class Lifecycle:
-    """A coordinator's stop and wake-up events. `replaced` is the error that showed another has taken over."""
+    """A coordinator's stop and wake-up events.
+
+    stopped: Ends all of the coordinator's loops.
+    woken: Makes the supervisor check the job's processes now. The supervisor clears it.
+    replaced: The error which showed that another coordinator has taken over, or None.
+    """
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
@@ -148,6 +159,9 @@ class ShardLayout:
 class CoordinatorContext:
     """The components of a coordinator, wired together once. Each component owns its mutable state.
 
+    fanout: Runs all parallel calls to the shard servers, except checkpoint writes.
+    compatibility: Rejects processes that run other code than the job.
+    sample: Keeps the store's sample of recent examples.
     saving: Runs checkpoint writes on all shards in parallel, in threads that give way to training.
     """
 

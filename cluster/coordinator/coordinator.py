@@ -84,7 +84,7 @@ _JOIN_S = 5.0
 _FORGET_S = 2.0
 # How long to wait for capacity. An earlier resharding may have increased the shard count.
 _CAPACITY_TIMEOUT_S = 600.0
-# The waits between these attempts double from 1 s, and add up to 36 hours.
+# The attempts to compare imported embeddings with a live stream. Their waits double from 1 s, and add up to 36 hours.
 _MATCH_ATTEMPTS = 17
 
 
@@ -128,8 +128,11 @@ class Coordinator:
         3. Commit that checkpoint as the newest, unless it already is.
 
         A crash between steps leaves at most unreferenced base snapshots.
-        resume_from: Applies only to a fresh start. is_current: See ps.store.records.lease.acquire_lease.
+
+        resume_from: The checkpoint to resume from and the parts to reset. A successor uses the newest checkpoint.
+        successor: Whether this coordinator takes over a running job from one that has died.
         is_replaced: Whether another coordinator is started if this one dies.
+        is_current: See ps.store.records.lease.acquire_lease.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
         self._is_successor = successor
@@ -179,6 +182,7 @@ class Coordinator:
         self.operations = OperationTracker(clock, notify)
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
+        # Whether the starting checkpoint is not the store's newest. It must then be committed, and the shards reloaded.
         self._is_new = recovery.is_new
         self._heartbeats = HeartbeatHandler(
             self.job, self.supervisor, self.checkpoints, self.models, self.withdrawals
@@ -224,6 +228,7 @@ class Coordinator:
         with store.open_catalog() as catalog:
             wanted = ResumeSpec() if self._is_successor else resume_from
             adapted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+        # The stored model can turn shuffling off. The partitions must then come from the adapted plan's source.
         if plan.shuffles and not adapted.plan.shuffles:
             self._partitions.source = adapted.plan.source
         plan = adapted.plan.with_pinned_encoders()
@@ -253,9 +258,11 @@ class Coordinator:
         warm_start = start.warm_start
 
         job.deletions.current = start.store.read_deletions()
+        # A warm start with a URL copies the model of another store, so it inherits that store's deleted IDs.
         if warm_start is not None and warm_start.url:
             inherited = read_deletions(open_location(warm_start.url)).ids
             job.deletions.change(lambda deletions: deletions.with_ids(inherited))
+        # Deleted IDs that the starting checkpoint may hold must be purged again. Epoch 0 selects all of them.
         resumed = None if recovery.is_new else recovery.manifest
         job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
 
@@ -279,16 +286,20 @@ class Coordinator:
                 notify(note)
 
         if warm_start is not None and warm_start.url is None:
-            match = partial(warm_start.report_matches, plan, notify)
-            if not match() and plan.source.is_live:
-                threading.Thread(target=self._match_later, args=[match], daemon=True).start()
+            report_matches = partial(warm_start.report_matches, plan, notify)
+            is_compared = report_matches()
+            if not is_compared and plan.source.is_live:
+                threading.Thread(
+                    target=self._match_later, args=[report_matches], daemon=True
+                ).start()
             if names := ", ".join(warm_start.uncompared):
                 notify(f"init_from is unchecked so far: the first records lack IDs of {names}")
 
     def start(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> None:
         """Create the shard instances and start the threads. Raises JobBusyError. See also wait_for_leaders().
 
-        must_wait: Runs before partitions are assigned. A job that reads files needs OffsetRetirement.step here.
+        must_wait: Called with the source's partitions before each assignment, which is skipped if it returns True.
+            A job that reads files needs OffsetRetirement.step here.
         """
         job = self.job
         if job.fleet.replicas:
@@ -310,9 +321,11 @@ class Coordinator:
         if self.plan.store is not None:
             threads["commit"] = partial(self.schedule.checkpoint_loop, self._unsaved_bytes)
             threads["lease"] = self.schedule.lease_loop
+        # Replicas and standbys need regular model versions. Without such readers, the versions that checkpoints
+        # create are enough. A job with neither readers nor a store still seals, but at a slower pace.
         if job.fleet.replicas or job.has_standbys:
             threads["seal"] = self.schedule.run_seal_loop
-        elif self.plan.store is None:  # checkpoints seal their own epochs
+        elif self.plan.store is None:
             threads["seal"] = partial(self.schedule.run_seal_loop, UNREAD_INTERVALS)
         if job.fleet.replicas and self.plan.serve.sync_interval_s > LONG_SYNC_INTERVAL_S:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
@@ -325,11 +338,11 @@ class Coordinator:
             self._threads.append(thread)
         job.lifecycle.woken.set()
 
-    def _match_later(self, match: Callable[[], bool]) -> None:
-        """Compare imported embeddings with a stream that lacked their IDs at the start."""
+    def _match_later(self, report_matches: Callable[[], bool]) -> None:
+        """Compare imported embeddings with a stream that lacked their IDs, until `report_matches` returns True."""
         try:
             for attempt in range(_MATCH_ATTEMPTS):
-                if self.job.lifecycle.stopped.wait(2**attempt) or match():
+                if self.job.lifecycle.stopped.wait(2**attempt) or report_matches():
                     return
         except TrilithError as error:
             self.job.notify(f"init_from was not compared with the records: {error}")
@@ -354,13 +367,18 @@ class Coordinator:
             if server.role == "leading" and server.status is not None
         ]
         # Callers only compare the result with an earlier one, so the layout of these tuples does not matter.
-        stream = stages.count("live"), job.ownership.is_in_history, self.is_finished
+        stream_progress = stages.count("live"), job.ownership.is_in_history, self.is_finished
 
         replicas = job.members.replica_heartbeats()
         requests = [(beat.process, beat.layer_requests) for beat in replicas if beat.layer_requests]
-        version = job.leaders.routing_table.version
-        layers = self.supervisor.replay.has_caught_up(version), self.models.live_model, requests
-        return version, stream, layers if self.checkpoints.paces_layers else None
+        routing_version = job.leaders.routing_table.version
+        has_caught_up = self.supervisor.replay.has_caught_up(routing_version)
+        layer_events = has_caught_up, self.models.live_model, requests
+        return (
+            routing_version,
+            stream_progress,
+            layer_events if self.checkpoints.paces_layers else None,
+        )
 
     def _layer_milestone(self) -> object:
         """Return _milestone(), or None while one shard's layers are behind those of the others."""
@@ -368,31 +386,13 @@ class Coordinator:
         return self._milestone() if has_caught_up or self.is_finished else None
 
     def wait_for_leaders(self, timeout_s: float) -> None:
-        """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older
-        one.
+        """Wait until every shard has a leader. At job start, an older checkpoint replaces a damaged one.
 
         After `timeout_s` without progress, raises CodeMismatchError if a shard's process was rejected, else
         JobBusyError. Raises NoCheckpointError if no checkpoint is readable.
         """
         job = self.job
-        left_s = self.leadership.make_stall_timer(timeout_s)
-        # The damaged files that a fallback to an older checkpoint has already avoided.
-        tried: set[str] = set()
-
-        def should_stop_waiting() -> bool:
-            return bool(self.leadership.damaged - tried) or job.lifecycle.stopped.is_set()
-
-        while not job.leaders.wait_for_leaders(left_s(), should_stop_waiting):
-            # Progress extends the timer, so time may be left although the wait has timed out.
-            if not should_stop_waiting() and (left_s() or job.leaders.has_all_leaders):
-                continue
-            damaged = set(self.leadership.damaged)
-            # Give up unless newly found damage allows another fallback. A successor never falls back.
-            if damaged <= tried or self._is_successor:
-                break
-            tried |= damaged
-            self._resume_from_undamaged(damaged)
-        else:
+        if self._await_leaders_with_fallbacks(timeout_s):
             return
 
         missing = [
@@ -407,6 +407,31 @@ class Coordinator:
             self.leadership.errors.get(shard, f"shard {shard}") for shard in missing
         )
         raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
+
+    def _await_leaders_with_fallbacks(self, timeout_s: float) -> bool:
+        """Return whether all shards got a leader. Fall back to an older checkpoint whenever a restore finds damage."""
+        job = self.job
+        # Each restore that makes progress extends this timer.
+        time_left_s = self.leadership.make_stall_timer(timeout_s)
+        # The damaged files that a fallback has already avoided.
+        avoided: set[str] = set()
+
+        def is_interrupted() -> bool:
+            has_new_damage = bool(self.leadership.damaged - avoided)
+            return has_new_damage or job.lifecycle.stopped.is_set()
+
+        while not job.leaders.wait_for_leaders(time_left_s(), is_interrupted):
+            # The wait may have timed out just before the timer was extended, or before the last leader was elected.
+            if not is_interrupted() and (time_left_s() > 0 or job.leaders.has_all_leaders):
+                continue
+
+            damaged = set(self.leadership.damaged)
+            can_fall_back = bool(damaged - avoided) and not self._is_successor
+            if not can_fall_back:
+                return False
+            avoided |= damaged
+            self._resume_from_undamaged(damaged)
+        return True
 
     @property
     def drifting_columns(self) -> Sequence[str]:
@@ -470,7 +495,8 @@ class Coordinator:
         """
         job = self.job
         job.ownership.is_stopping = True
-        if self._heartbeats.ending or job.lifecycle.stopped.is_set():
+        has_already_stopped = self._heartbeats.ending or job.lifecycle.stopped.is_set()
+        if has_already_stopped:
             self._close()
             return job.store.newest
 
@@ -480,7 +506,7 @@ class Coordinator:
             if self.plan.store is not None:
                 job.store.require_store("stopping").maintenance.prepare_to_stop()
             if to_end:
-                self.schedule.purge_deleted_ids()  # a short run ends before the loop's turn
+                self.schedule.purge_deleted_ids()  # a short run may end before the purge loop first runs
             with self.operations.track_shutdown("stop") as requested:
                 crash_point("stop.commit")
                 self._last_checkpoint.commit(requested, to_end=to_end)
@@ -549,7 +575,7 @@ class Coordinator:
             for message in recovery.messages:
                 job.notify(message)
 
-            job.deletions.prepare_return_to(0)
+            job.deletions.prepare_return_to(epoch=0)  # purge all deleted IDs again
             job.epochs.record(recovery.newest)
             store.replace_chains(recovery.chains)
             store.resume_from(recovery.manifest)

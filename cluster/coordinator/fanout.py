@@ -55,7 +55,11 @@ class FanoutResults(Generic[K, R]):
 
 
 class _CallsInFlight(Generic[K, T]):
-    """The unfinished calls of one Fanout.call_all(), which describes the arguments."""
+    """The unfinished calls of one Fanout.call_all(). See that method for the arguments.
+
+    The calling thread adds a key to `keys` before it submits the call, and the call's completion removes it.
+    Other threads therefore only shrink the set, and the calling thread iterates over a copy.
+    """
 
     def __init__(self, what: str, callees: Mapping[K, T]) -> None:
         self.keys: set[K] = set()
@@ -72,7 +76,7 @@ class _CallsInFlight(Generic[K, T]):
         self, deadline_s: float, requested: WaitReporter, extend: Callable[[T, float], float] | None
     ) -> None:
         """Wait until the deadline passes or no live process has a call in flight."""
-        # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
+        # This polls, because concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
         left_s = deadline_s
         while left_s > 0 and any(self._callees[key].is_up for key in self.keys.copy()):
             with self._changed:
@@ -109,12 +113,13 @@ class Fanout:
         requested: WaitReporter = NO_REPORTER,
         extend: Callable[[T, float], float] | None = None,
     ) -> FanoutResults[K, R]:
-        """Call `do(key, value)` for all entries concurrently, and collect the results and PsErrors.
+        """Call `do(key, callee)` for all entries of `of` concurrently, and collect the results and PsErrors.
 
         A call fails with ShardUnavailableError if it misses the deadline, its process dies, or the pool is
         closed. While a timed-out call is still running, further calls with the same `what` to that process
         fail immediately. This keeps a hung process from using up the threads.
 
+        what: The action, for messages such as "shard 3 to save".
         requested: Receives progress, and may raise OperationCancelledError.
         extend: Given a late callee and the deadline, returns how much longer to wait for it.
         """
@@ -122,7 +127,7 @@ class Fanout:
         futures: dict[K, Future[R]] = {}
         in_flight = _CallsInFlight(what, of)
 
-        calls = {key: (what, key, callee.process) for key, callee in of.items()}
+        call_ids = {key: (what, key, callee.process) for key, callee in of.items()}
         with self._lock:
             self._overdue_calls = {
                 call: future for call, future in self._overdue_calls.items() if not future.done()
@@ -130,8 +135,8 @@ class Fanout:
             overdue = set(self._overdue_calls)
 
         for key, callee in of.items():
-            if calls[key] in overdue:
-                responses.errors[key] = _timeout_error(
+            if call_ids[key] in overdue:
+                responses.errors[key] = _unavailable_error(
                     what, key, "an earlier call is still unanswered"
                 )
                 continue
@@ -140,7 +145,7 @@ class Fanout:
                 futures[key] = self._pool.submit(do, key, callee)
             except RuntimeError:  # the pool is closed
                 in_flight.mark_finished(key)
-                responses.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
+                responses.errors[key] = _unavailable_error(what, key, "the coordinator has stopped")
             else:
                 futures[key].add_done_callback(lambda _, key=key: in_flight.mark_finished(key))  # type: ignore[misc]
 
@@ -149,7 +154,7 @@ class Fanout:
         finally:
             late = in_flight.keys.copy()
             with self._lock:
-                self._overdue_calls.update({calls[key]: futures[key] for key in late})
+                self._overdue_calls.update({call_ids[key]: futures[key] for key in late})
         requested.end_wait()
 
         for key, future in futures.items():
@@ -159,9 +164,9 @@ class Fanout:
                     if of[key].is_up
                     else "its process is gone"
                 )
-                responses.errors[key] = _timeout_error(what, key, why)
+                responses.errors[key] = _unavailable_error(what, key, why)
             elif future.cancelled():
-                responses.errors[key] = _timeout_error(what, key, "the coordinator has stopped")
+                responses.errors[key] = _unavailable_error(what, key, "the coordinator has stopped")
             else:
                 try:
                     responses.results[key] = future.result()
@@ -179,7 +184,7 @@ class Fanout:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _timeout_error(what: str, key: Hashable, why: str) -> PsError:
+def _unavailable_error(what: str, key: Hashable, why: str) -> PsError:
     return ShardUnavailableError(_callee_name(key), f"{what}: {why}")
 
 

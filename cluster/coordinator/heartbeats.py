@@ -33,6 +33,7 @@ class HeartbeatHandler:
         models: ServedModelSet,
         withdrawals: WithdrawalList,
     ) -> None:
+        # Whether workers and replicas are told to exit.
         self.ending = False
         self._job = job
         self._supervisor = supervisor
@@ -53,7 +54,8 @@ class HeartbeatHandler:
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
 
         previous = job.members.last_heartbeat(heartbeat.worker)
-        job.sample.record(heartbeat)  # first, because the next line may wake a checkpoint
+        # Record the examples first, because members.record() may wake a checkpoint that saves them.
+        job.sample.record(heartbeat)
         job.members.record(heartbeat)
         if heartbeat.suspects:
             self._supervisor.report_unresponsive(
@@ -74,7 +76,8 @@ class HeartbeatHandler:
             routing_table,
             assignment=assignment,
             barrier=job.barrier.request_id,
-            deletions=job.deletions.current,  # read after the barrier, whose end must bring them
+            # Read these after the barrier. A worker that leaves the pause of a purge then knows the purged IDs.
+            deletions=job.deletions.current,
             state_request=self._checkpoints.state_request,
             wait=self._checkpoints.is_cutting,
             beat_s=heartbeat_interval_s(job.fleet.workers),
@@ -113,6 +116,7 @@ class HeartbeatHandler:
         """Return whether a heartbeat comes from a current worker that runs the job's code."""
         job = self._job
         # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
+        # The fleet gives None while the worker is down or starting, and any process is then accepted.
         is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
         is_member = heartbeat.worker < job.fleet.workers  # else it is being added or removed
         if not (is_current and is_member):

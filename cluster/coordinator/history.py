@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import PsError, error_signature
@@ -31,6 +31,13 @@ _POLL_S = 1.0
 _AGAIN_S = 0.2
 
 
+class _Progress(NamedTuple):
+    """The fraction of the history that had been trained on at a monotonic time."""
+
+    share: float
+    at_s: float
+
+
 class HistorySwitch:
     """Switches a job to its live stream once it has trained on all historical data.
 
@@ -46,7 +53,9 @@ class HistorySwitch:
     After a crash, the next coordinator starts at step 1, unless a checkpoint has offsets in the live stream.
     A rollback to before step 3 returns to the history stage.
 
-    checkpoint, heartbeats: Those of step 3, which the guard takes, because its polls may miss them.
+    operating: The lock that admin operations hold while they change the job.
+    checkpoint, heartbeats: The checkpoint of step 3, and the workers' heartbeats at that time. The guard's polls may
+        miss both, so it reads them here, and clears them.
     """
 
     def __init__(
@@ -62,9 +71,11 @@ class HistorySwitch:
         self._checkpoints = checkpoints
         self._training = training
         self._operating = operating
+        # The first event time of the history, if it is known.
         self._first_us: int | None = None
         # The first known progress and its time, for estimating the speed.
-        self._first_progress: tuple[float, float] | None = None
+        self._first_progress: _Progress | None = None
+        # The signature of the last error that was logged.
         self._reported: str | None = None
         self.checkpoint: Cursor | None = None
         self.heartbeats: dict[int, WorkerHeartbeat] = {}
@@ -77,13 +88,13 @@ class HistorySwitch:
     def run(self) -> None:
         """Run until the coordinator stops, switching to the live stream whenever historical data ends."""
         job = self._job
-        has_looked = False
+        has_found_start = False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
                 job.lifecycle.stopped.wait(_POLL_S)
                 continue
-            if not has_looked:
-                has_looked = True
+            if not has_found_start:
+                has_found_start = True
                 self._find_first_event_time()
 
             crash_point("history.wait")
@@ -124,13 +135,15 @@ class HistorySwitch:
         """Commit a checkpoint, and return whether it covers all historical data in every shard."""
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
-        counted = self._job.members.metrics_positions
+        reported_offsets = self._job.members.metrics_positions
         crash_point("history.checkpoint")
         manifest = self._checkpoints.commit_all()
         self.checkpoint = manifest.at
         self.heartbeats = dict(self._job.members.worker_heartbeats())
         crash_point("history.check_offsets")
-        return all(manifest.positions.get(name, 0) >= offset for name, offset in counted.items())
+        return all(
+            manifest.positions.get(name, 0) >= offset for name, offset in reported_offsets.items()
+        )
 
     def progress(self) -> HistoryProgress | None:
         """Return the progress through the historical data, or None once the job reads the live stream."""
@@ -143,10 +156,14 @@ class HistorySwitch:
 
         now_s = job.clock.monotonic_s()
         # Restart the estimate if the progress has gone backward, as after a rollback.
-        if self._first_progress is None or share < self._first_progress[0]:
-            self._first_progress = (share, now_s)
-        before, since_s = self._first_progress
-        left_s = None if share <= before else (now_s - since_s) * (1 - share) / (share - before)
+        if self._first_progress is None or share < self._first_progress.share:
+            self._first_progress = _Progress(share, now_s)
+
+        # Assume that the rest of the history takes as long per share as the part since the first progress.
+        start = self._first_progress
+        left_s = None
+        if share > start.share:
+            left_s = (now_s - start.at_s) * (1 - share) / (share - start.share)
         return HistoryProgress(share, left_s)
 
     def _trained_fraction(self) -> float | None:
@@ -162,7 +179,8 @@ class HistorySwitch:
 
         first_pass_records = later_records = 0
         for name, offset in self._job.members.metrics_positions.items():
-            if parse_stage_partition(name) is None:
+            is_stream_partition = parse_stage_partition(name) is not None
+            if not is_stream_partition:
                 continue
             if pass_number(name) > 0:
                 later_records += offset

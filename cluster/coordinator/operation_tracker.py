@@ -28,7 +28,10 @@ class WaitReporter:
     """An interface for reporting what an admin operation is waiting for. This base class does nothing."""
 
     def report_waiting(self, what: str, now: str = "") -> None:
-        """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
+        """Report, on every poll, `what` the operation waits for. Raises OperationCancelledError.
+
+        now: A text about the progress of the wait, which may change from one poll to the next.
+        """
 
     def end_wait(self) -> None:
         """Report that the admin operation has stopped waiting. Raises OperationCancelledError if canceled."""
@@ -50,11 +53,12 @@ class RunningOperation(WaitReporter):
         self._notify = notify
         self._since_us = clock.now_us()
 
+        # The lock makes cancel() and mark_uncancelable() exclude each other, so that only the first succeeds.
         self._cancel_lock = threading.Lock()
         self._is_changing = False
-        self._cancelled: str | None = None  # the reason
+        self._cancel_reason: str | None = None
 
-        # The current wait, with and without its progress text.
+        # `_wait_reason` names the current wait, and `_waits_for` adds its progress. Both are None between waits.
         self._waits_for: str | None = None
         self._wait_reason: str | None = None
         self._waits_since_s = 0.0
@@ -88,16 +92,16 @@ class RunningOperation(WaitReporter):
         with self._cancel_lock:
             if self._is_changing:
                 return False
-            self._cancelled = why
+            self._cancel_reason = why
             return True
 
     def to_report(self) -> Operation:
         return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
 
     def _raise_if_canceled(self) -> None:
-        if self._cancelled is not None:
+        if self._cancel_reason is not None:
             raise OperationCancelledError(
-                f"{self.name} was cancelled ({self._cancelled}); nothing was changed"
+                f"{self.name} was cancelled ({self._cancel_reason}); nothing was changed"
             )
 
 
@@ -110,6 +114,7 @@ class OperationTracker:
         self._notify = notify
         self._lock = threading.Lock()
         self._in_flight: list[RunningOperation] = []
+        # The operation that holds `turn`. It is None too if the coordinator itself has taken that lock directly.
         self._holder: RunningOperation | None = None
         # The job state to report while an operation holds the lock, or None.
         self.state: str | None = None
@@ -188,7 +193,7 @@ class OperationTracker:
         """
         with self._lock:
             running = list(self._in_flight)
-        matching = [operation for operation in running if name in (None, operation.name)]
+        matching = [operation for operation in running if name is None or operation.name == name]
         names = ", ".join(repr(operation.name) for operation in running)
         if not running:
             raise SpecError("there is no operation in progress to cancel")

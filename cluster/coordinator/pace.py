@@ -6,20 +6,22 @@ from trilith.worker.reporting.heartbeat import BEAT_S
 
 # Up to this many workers use the default interval.
 _PROMPT_WORKERS = 32
-# A heartbeat takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
+# The total rate of heartbeats in a larger job. Each takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
 _HEARTBEATS_PER_S = 50
 # A worker is reported as silent after 10 s, which must cover two heartbeats.
 _LONGEST_BEAT_S = 4.8
-# A checkpoint waits up to two heartbeats for the workers' counts.
+# The fewest heartbeat intervals between checkpoints. Each checkpoint waits up to two for the workers' metrics.
 _BEATS_PER_CHECKPOINT = 2.5
-# The guard treats a gap of 2 s as a pause of its own process.
-_LONGEST_REVIEW_S = 1.5
-# Up to 16 shards are polled every second.
+# The guard must scan the heartbeats more often than every 2 s, because it takes such a gap for a pause of its process.
+_LONGEST_SCAN_INTERVAL_S = 1.5
+# The total rate of status polls. A job with more shards than this polls each of them less than once a second.
 _POLLS_PER_S = 16
-# At 16 shards, that is the default serve.sync_interval.
+# The most model versions between two polls of a large job. At 16 shards, this gives the default serve.sync_interval.
 _SEALS_PER_POLL = 4
-# Merging takes up to 2 ms for each worker. At this pace, a status of a large job reuses the merge of a checkpoint.
+# Status reports merge the metrics of this many workers per second, at up to 2 ms each. At this pace, a status of a
+# large job reuses the merge of a checkpoint.
 _MERGED_PER_S = 20
+# With up to this many workers, every status report merges their latest metrics.
 _ALWAYS_MERGED = 4
 
 
@@ -39,7 +41,7 @@ def heartbeat_scan_interval_s(workers: int) -> float:
     """Return the minimum interval between scans of all worker heartbeats, in seconds."""
     if not is_throttled(workers):
         return 0.0
-    return min(heartbeat_interval_s(workers) / 2, _LONGEST_REVIEW_S)
+    return min(heartbeat_interval_s(workers) / 2, _LONGEST_SCAN_INTERVAL_S)
 
 
 def shard_poll_interval_s(shards: int) -> float:

@@ -26,9 +26,12 @@ if TYPE_CHECKING:
 _RENEW_S = 5.0
 # The minimum pause, which keeps an interval of 0 from becoming a busy loop.
 _LEAST_PAUSE_S = 0.005
-# An idle job publishes a version after this long. By default its checkpoints come sooner, and publish one each.
-# Shards publish on their own after 2 s.
+# An idle job seals only if its last model version is this old. That is above the default checkpoint interval of 1 s, so
+# that the versions which checkpoints create are usually enough. It is below 2 s, after which shards assume that the
+# coordinator is away and seal on their own.
 _IDLE_SEAL_S = 1.2
+# A periodic seal waits for the shards for one interval, but at least this long.
+_SHORTEST_SEAL_DEADLINE_S = 1.0
 # Each purge pauses the workers and commits a checkpoint, so deletions are gathered for this long.
 _PURGE_S = 0.5
 # With a longer sync interval, milestones do not wait for the next model version.
@@ -63,12 +66,31 @@ class IntervalTimer:
         return True
 
 
-class Schedule:
-    """The coordinator's background threads, which publish model versions, checkpoint and renew the store
-    lock.
+class _IdleDetector:
+    """Detects that a job has neither trained nor changed a leader for a while. Not thread-safe."""
 
-    A failure is logged once and retried. `state_error` is set if the model or the worker state can no longer be
-    saved, which must end the job.
+    def __init__(self, job: CoordinatorContext) -> None:
+        self._job = job
+        self._last_activity: object = None
+        self._idle_from_s = 0.0
+
+    def is_idle(self, now_s: float) -> bool:
+        """Record any activity since the last call, and return whether the job is idle."""
+        job = self._job
+        activity = job.members.changes, job.leaders.routing_table.version
+        if activity != self._last_activity:
+            self._last_activity = activity
+            # A worker rests after REST_BEATS heartbeats without training, and then reports its next batch at once.
+            # Waiting twice that long leaves all workers time to get there.
+            self._idle_from_s = now_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers)
+        return now_s >= self._idle_from_s
+
+
+class Schedule:
+    """The coordinator's loops, which create model versions, commit checkpoints, purge IDs and renew the lease.
+
+    Each loop runs in its own thread, and retries a task that fails. A failed checkpoint, purge or renewal is logged
+    once. `state_error` is set if the model or the worker state can no longer be saved, which must end the job.
     """
 
     def __init__(
@@ -77,9 +99,10 @@ class Schedule:
         checkpoints: Checkpoints,
         is_worth_saving: Callable[[bool], bool],
     ) -> None:
-        """Create the schedule. `is_worth_saving` is the `is_wanted` of Checkpoints.commit().
+        """Create the schedule.
 
-        Its argument is whether the workers' metrics are up to date. Checks before a checkpoint pass True.
+        is_worth_saving: Returns whether the progress so far should be saved. Its argument is whether the workers'
+            metrics are up to date.
         """
         self._job = job
         self._checkpoints = checkpoints
@@ -89,44 +112,39 @@ class Schedule:
     def run_seal_loop(self, intervals: int = 1) -> None:
         """Create a model version every `intervals` sync intervals, unless a checkpoint has just created one.
 
-        An idle job creates fewer. Its workers are resting by then, so they report their next batch at once.
+        An idle job creates at most one every _IDLE_SEAL_S.
         """
         job = self._job
         checkpoints = self._checkpoints
+        idle_detector = _IdleDetector(job)
         wanted_s = intervals * job.plan.serve.sync_interval_s
-        every_s = seal_interval_s(job.shard_count, wanted_s)
-        pause_s = every_s
+        pause_s = seal_interval_s(job.shard_count, wanted_s)
+        # The count of seals at the end of the previous iteration. Any seal beyond it was made by another thread.
         seen_seals = checkpoints.seals
-        last_activity: object = None
-        idle_from_s = 0.0
 
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
-            every_s = seal_interval_s(job.shard_count, wanted_s)
-            ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
-            # This loop notes the count after its own seals, so a difference means that another thread has sealed.
-            has_checkpoint_sealed = checkpoints.seals != seen_seals
-            if has_checkpoint_sealed and ago_s < every_s / 2:
-                pause_s = every_s - ago_s
-                seen_seals = checkpoints.seals
-                continue
+            every_s = seal_interval_s(job.shard_count, wanted_s)  # resharding may change it
+            since_seal_s = job.clock.monotonic_s() - checkpoints.sealed_s
+            just_sealed_elsewhere = checkpoints.seals != seen_seals and since_seal_s < every_s / 2
 
-            began_s = job.clock.monotonic_s()
-            # The job is idle from `idle_from_s` on. Training and changes of leader postpone that time.
-            activity = job.members.changes, job.leaders.routing_table.version
-            if activity != last_activity:
-                last_activity = activity
-                idle_from_s = began_s + 2 * REST_BEATS * heartbeat_interval_s(job.fleet.workers)
-            if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
-                pause_s = every_s
-                seen_seals = checkpoints.seals
-                continue
-
-            self._try_task(partial(checkpoints.seal, max(every_s, 1.0)))
-            # The interval includes the seal. If sealing is slow, training still gets half an interval to
-            # itself.
-            took_s = job.clock.monotonic_s() - began_s
-            pause_s = max(every_s - took_s, every_s / 2)
+            if just_sealed_elsewhere:
+                pause_s = every_s - since_seal_s
+            else:
+                now_s = job.clock.monotonic_s()
+                if idle_detector.is_idle(now_s) and since_seal_s < _IDLE_SEAL_S:
+                    pause_s = every_s
+                else:
+                    pause_s = self._seal_and_choose_pause(every_s, began_s=now_s)
             seen_seals = checkpoints.seals
+
+    def _seal_and_choose_pause(self, every_s: float, began_s: float) -> float:
+        """Try to create a model version, and return the time until the next one is due."""
+        deadline_s = max(every_s, _SHORTEST_SEAL_DEADLINE_S)
+        self._try_task(partial(self._checkpoints.seal, deadline_s))
+
+        # The interval includes the seal. If sealing is slow, training still gets half an interval to itself.
+        took_s = self._job.clock.monotonic_s() - began_s
+        return max(every_s - took_s, every_s / 2)
 
     def milestone_loop(self, milestone: Callable[[], object]) -> None:
         """Create an extra model version whenever the value of `milestone` changes."""
@@ -156,16 +174,17 @@ class Schedule:
             budget.spend(layer_bytes(job.layout.specs), job.clock.monotonic_s())
 
         def is_allowed(now_s: float) -> bool:
-            return (
-                store is None
-                or store.checkpoint_every_s is not None
-                or budget.allows_checkpoint(job.members.worker_heartbeats().values(), now_s)
-                or unsaved_bytes() >= _UNSAVED_SHARE * store.compact_after.memory_bytes
-            )
+            # The budget does not apply to an interval that the user has set.
+            if store is None or store.checkpoint_every_s is not None:
+                return True
+            if budget.allows_checkpoint(job.members.worker_heartbeats().values(), now_s):
+                return True
+            # Save anyway before the unsaved changes outgrow their memory.
+            return unsaved_bytes() >= _UNSAVED_SHARE * store.compact_after.memory_bytes
 
         def commit() -> None:
             now_s = job.clock.monotonic_s()
-            if interval.is_due(now_s) and is_allowed(now_s) and self._is_worth_saving(True):
+            if interval.is_due(now_s) and is_allowed(now_s) and self._may_be_worth_saving():
                 manifest = self._checkpoints.commit(is_wanted=self._is_worth_saving)
                 budget.spend(0 if manifest is None else manifest.bytes_written, now_s)
 
@@ -187,7 +206,7 @@ class Schedule:
             from trilith.cluster.coordinator.deletion.forgetting import purge
 
             return self._try_task(
-                partial(purge, job, self._checkpoints, may_save=self._is_worth_saving(True))
+                partial(purge, job, self._checkpoints, may_save=self._may_be_worth_saving())
             )
         return None
 
@@ -195,19 +214,25 @@ class Schedule:
         """Renew the checkpoint store lock regularly, even while a checkpoint takes minutes."""
         self._run_periodically(_RENEW_S, self._job.store.renew_lease)
 
+    def _may_be_worth_saving(self) -> bool:
+        """Return whether a checkpoint is worth starting, assuming that the workers' metrics will arrive in time."""
+        has_metrics = True
+        return self._is_worth_saving(has_metrics)
+
     def _run_periodically(self, every_s: float, do: Callable[[], object]) -> None:
+        """Call `do` until the coordinator stops. An error is not logged again until a checkpoint has succeeded."""
         job = self._job
-        reported = None
-        newest = self._job.store.newest
+        logged_signature = None
+        newest_at_error = job.store.newest
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._try_task(do)
-            if error is not None and error_signature(error) != reported:
+            if error is not None and error_signature(error) != logged_signature:
                 job.notify(f"{error}; training continues, and saving will be retried")
-                reported = error_signature(error)
-                newest = job.store.newest
-            elif error is None and job.store.newest is not newest:
-                # Only a checkpoint ends the fault, because most calls write nothing.
-                reported = None
+                logged_signature = error_signature(error)
+                newest_at_error = job.store.newest
+            elif error is None and job.store.newest is not newest_at_error:
+                # A call without an error proves nothing, because most calls write nothing. A new checkpoint does.
+                logged_signature = None
 
     def _try_task(self, do: Callable[[], object]) -> str | None:
         """Run a task, and return an error message to log, or None. Fatal errors set `state_error`."""

@@ -35,15 +35,16 @@ def job_status(
     """Return the job's status. If given, `doing` names a running operation and is reported as the state."""
     job = coordinator.job
     shards = shard_statuses(coordinator)
-    stream = (
+    worker_state = (
         job.members.merged_state()
         if job.lifecycle.stopped.is_set()
         else job.members.cached_merged_state()
     )
-    metrics = restore_metrics(stream, job.plan.train.metrics)
+    metrics = restore_metrics(worker_state, job.plan.train.metrics)
     reports = live_worker_heartbeats(job)
 
     state = doing or training_state(coordinator, paused)
+    # While the job trains on its history, the state describes that progress instead.
     if state == "training":
         state = str(coordinator.history or state)
     is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
@@ -60,14 +61,14 @@ def job_status(
         paused=tuple(paused),
         generation=job.store.generation,
         epoch=max((shard.epoch for shard in shards), default=0),
-        examples=0 if stream is None else stream.examples,
+        examples=0 if worker_state is None else worker_state.examples,
         examples_per_s=sum(report.examples_per_s for report in reports) if is_learning else 0.0,
         event_ts_us=max(
             [*(shard.event_ts_us for shard in shards), *(report.event_ts_us for report in reports)],
             default=0,
         ),
         metrics=summarize_metrics(metrics),
-        quarantined={} if stream is None else dict(stream.quarantine.reasons),
+        quarantined={} if worker_state is None else dict(worker_state.quarantine.reasons),
         skips=job.ownership.skips,
         shards=shards,
         replicas=[report.status for report in replica_heartbeats(job)],
@@ -85,7 +86,7 @@ def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
     fleet = job.fleet
     reasons = dict(fleet.down_reasons())
 
-    # The check of the code knows processes by their titles in messages.
+    # The fleet names a process "worker-0", but the code check knows it by its title in messages, "worker 0".
     titles = {
         instance.name: instance.name
         for shard in range(job.shard_count)
@@ -148,13 +149,13 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
         server = seen.get(leader.instance.name)
         if server is None or server.status is None or server.process != leader.process:
             continue
-        others = [seen.get(instance.name) for instance in job.fleet.instances(shard)]
-        epochs = [
+        servers = [seen.get(instance.name) for instance in job.fleet.instances(shard)]
+        standby_epochs = [
             max(other.cursor.epoch, other.waiting_epoch)
-            for other in others
+            for other in servers
             if other is not None and other.role == "following" and other.cursor is not None
         ]
-        statuses.append(replace(server.status, standby_epoch=max(epochs, default=None)))
+        statuses.append(replace(server.status, standby_epoch=max(standby_epochs, default=None)))
     return statuses
 
 

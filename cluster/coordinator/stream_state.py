@@ -25,9 +25,14 @@ def misaligned_in_checkpoint(manifest: Manifest) -> frozenset[str]:
 
 def misaligned_partitions(reached: Sequence[Positions]) -> frozenset[str]:
     """Return the partitions in which these shards' offsets differ. A missing offset is 0."""
-    # Collect the (name, offset) pairs that only one of two shards has. Pairs with the offset 0 prove no difference.
-    differing = (item for other in reached[1:] for item in reached[0].items() ^ other.items())
-    return frozenset(strip_pass_suffix(name) for name, offset in differing if offset)
+    misaligned = set()
+    for other in reached[1:]:
+        # These are the (name, offset) pairs that only one of the two shards has.
+        for name, offset in reached[0].items() ^ other.items():
+            # An offset of 0 equals a missing one. If the other shard has a higher offset, its own pair shows that.
+            if offset != 0:
+                misaligned.add(strip_pass_suffix(name))
+    return frozenset(misaligned)
 
 
 def describe_metric_resets(state: WorkerState | None, spec: MetricsSpec) -> list[str]:

@@ -31,14 +31,19 @@ _STATUS_TIMEOUT_S = 1.0
 # A suspected leader must respond within this time. The limit is shorter if a standby can take over, because
 # that is cheap and model updates are stalled meanwhile.
 _CALL_TIMEOUT_S = 3.0
-_BESIDE_STANDBY_S = 1.0
+_TIMEOUT_WITH_STANDBY_S = 1.0
 # Replicas that have not switched to the new shards after this long must reload.
 _RETIRE_S = 60.0
+# A replica counts as switched only if its heartbeat is at most this old.
 _REPORTED_WITHIN_S = 10.0
 
 
 class Supervisor:
-    """The supervisor of a job's processes. `seen` has the latest status of each shard instance."""
+    """The supervisor of a job's processes. Its three loops each run in their own thread.
+
+    seen: The latest status of each shard instance, by name. Each poll replaces the dict instead of changing it, so
+        other threads may read it without a lock.
+    """
 
     def __init__(
         self, job: CoordinatorContext, leadership: LeaderElector, standbys: Standbys
@@ -46,12 +51,16 @@ class Supervisor:
         self._job = job
         self._leadership = leadership
         self._standbys = standbys
+        # Any thread may report the shards whose leaders do not respond, so the lock guards that set.
         self._lock = threading.Lock()
         self._suspects: set[int] = set()
+        # The time by which the surplus instances of a resharding must stop, or None if none are due to stop.
         self._retire_by_s: float | None = None
+        # Each step() sets this, which wakes the assignment loop.
         self._step_done = threading.Event()
-        # When the next poll of a job with many shards is due, unless the routing table changes from this version.
-        self._poll_due: tuple[float, tuple[int, int] | None] = (0.0, None)
+        # The time of the next poll of the shards, and the routing table's version at the last one.
+        self._next_poll_s = 0.0
+        self._polled_routing_version: tuple[int, int] | None = None
         self.memory = MemoryForecast(job.notify)
         self.replay = ReplayTracker()
         self.seen: dict[str, ShardServerStatus] = {}
@@ -143,13 +152,14 @@ class Supervisor:
         self._check_retiring_shards()
 
     def _is_poll_due(self) -> bool:
+        """Return whether to poll the shards now, and if so schedule the next poll. New leaders are polled at once."""
         job = self._job
-        (due_s, version) = self._poll_due
         now_s = job.clock.monotonic_s()
-        now_version = job.leaders.routing_table.version
-        if now_s < due_s and now_version == version:
+        routing_version = job.leaders.routing_table.version
+        if now_s < self._next_poll_s and routing_version == self._polled_routing_version:
             return False
-        self._poll_due = now_s + shard_poll_interval_s(job.shard_count), now_version
+        self._next_poll_s = now_s + shard_poll_interval_s(job.shard_count)
+        self._polled_routing_version = routing_version
         return True
 
     def poll_shards(self) -> None:
@@ -174,8 +184,8 @@ class Supervisor:
             if "save" in status.idle_s:
                 job.store.record_write(status.idle_s["save"])
             if status.role == "leading" and status.status is not None:
-                forecast = self.memory.observe(status.status, job.clock.monotonic_s())
-                statuses[name] = replace(status, status=forecast)
+                with_forecast = self.memory.observe(status.status, job.clock.monotonic_s())
+                statuses[name] = replace(status, status=with_forecast)
 
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in replies.errors if name in self.seen}
@@ -183,7 +193,11 @@ class Supervisor:
         self._record_progress(statuses, polled_s)
 
     def _record_progress(self, responses: Mapping[str, ShardServerStatus], polled_s: float) -> None:
-        """Record the leaders' count of examples, and have workers reread a deleted partition that one has lost."""
+        """Record the leaders' count of examples and their progress, if all current leaders have responded.
+
+        This also reports the partitions in which their offsets differ. A worker then gets such a partition even if
+        the source has deleted it, so that the leader which is behind can catch up.
+        """
         routing_version = self._job.leaders.routing_table.version
         leaders = []
         for leader in self._job.leaders.by_shard().values():
@@ -199,6 +213,7 @@ class Supervisor:
             self._job.ownership.record_offset_mismatch(misaligned_partitions(reached))
 
     def _check_leader_health(self) -> None:
+        """Start an election for each shard whose leader is missing, dead, or suspected and fails a second call."""
         job = self._job
         with self._lock:
             suspects = self._suspects
@@ -232,7 +247,7 @@ class Supervisor:
             "confirm that it leads",
             suspected,
             lambda _, leader: leader.instance.port.hello(),
-            _BESIDE_STANDBY_S if has_standbys else _CALL_TIMEOUT_S,
+            _TIMEOUT_WITH_STANDBY_S if has_standbys else _CALL_TIMEOUT_S,
         )
         return [
             shard
@@ -256,8 +271,8 @@ class Supervisor:
         if by_s is None:
             return
         replicas = job.members.replica_heartbeats(_REPORTED_WITHIN_S)
-        changed_over = sum(replica.shards == job.shard_count for replica in replicas)
-        if changed_over >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
+        switched_replicas = sum(replica.shards == job.shard_count for replica in replicas)
+        if switched_replicas >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
             self._retire_by_s = None
             job.fleet.retire(job.shard_count)
 

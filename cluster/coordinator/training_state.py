@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import UnusableDataError
@@ -21,6 +20,7 @@ class TrainingState:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
+        # The latest value of `finished_version` that was not None. Reading that property updates it.
         self.last_finished_version: tuple[int, int] | None = None
         self._began_s = job.clock.monotonic_s()
         self._initial_counts = self._example_counts()
@@ -46,15 +46,19 @@ class TrainingState:
         return self._is_finished_for_routing(self._job.leaders.routing_table)
 
     def _is_finished_for_routing(self, routing: RoutingTable) -> bool:
+        """Return whether every worker with partitions has finished them on the leaders in `routing`."""
         job = self._job
         owned = job.ownership.partition_owners()
         live = job.ownership.live_workers()
+        # `returned` lists input files that have reappeared, and that no worker may read yet.
         is_all_assigned = not job.ownership.returned and (owned or job.ownership.is_source_empty)
         if not routing.has_all_leaders or not is_all_assigned:
             return False
 
+        # `owned` names only one of the workers that take turns at a partition.
         for worker in {*owned.values(), *job.ownership.taking_turns()}:
             heartbeat = job.members.last_heartbeat(worker)
+            # A worker that is not live has no assignment, because no process has the ID "".
             assignment = job.ownership.assignment_for(worker, live.get(worker, ""))
             if heartbeat is None or assignment is None or heartbeat.phase != "finished":
                 return False
@@ -86,8 +90,11 @@ class TrainingState:
     def has_enough_valid_records(self, has_metrics: bool) -> bool:
         """Return False if too many of the records read so far were invalid.
 
-        Early progress is then not saved, so that a corrected job trains from the first record. Nor is it saved
-        while the workers' first metrics are late, which is the case if `has_metrics` is false.
+        Progress is then not saved, so that a corrected job trains from the first record. The share of invalid records
+        counts only in the first _DOUBT_S of a run. After that, only a worker that fails on them prevents saving.
+
+        has_metrics: Whether the workers' metrics are up to date. If they are late and show no record yet, the share
+            is unknown, and the result is False.
         """
         max_unusable = self._job.plan.train.max_unusable
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
@@ -96,7 +103,11 @@ class TrainingState:
         if max_unusable is None or not is_young:
             return True
 
-        trained, unusable = map(operator.sub, self._example_counts(), self._initial_counts)
+        # Count only the records of this run.
+        total_trained, total_unusable = self._example_counts()
+        initial_trained, initial_unusable = self._initial_counts
+        trained = total_trained - initial_trained
+        unusable = total_unusable - initial_unusable
         read = trained + unusable
         if read == 0 and not has_metrics:
             return False

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
 
 # Time for workers to retrain what a replaced shard has lost, before they are paused again.
-_LEARN_S = 0.5
+_RETRAIN_S = 0.5
 _CALL_TIMEOUT_S = 5.0
 _POLL_S = 0.1
 
@@ -60,7 +60,7 @@ def paused_workers(
                 "because a replaced shard has not caught up; check the job's status and try again"
             )
         reporter.report_waiting("a replaced shard to catch up")
-        if job.lifecycle.stopped.wait(_LEARN_S):
+        if job.lifecycle.stopped.wait(_RETRAIN_S):
             raise JobBusyError(f"{what}: the coordinator has stopped; check the job's status")
 
 
@@ -95,6 +95,7 @@ def _unpaused_workers(job: CoordinatorContext, number: int) -> list[int]:
             # This is a new process without an assignment. A worker that has never reported may still have one
             # from an earlier coordinator.
             continue
+        # A failed worker trains no further, so it need not confirm.
         if heartbeat is None or (heartbeat.barrier != number and heartbeat.phase != "failed"):
             unpaused.append(worker)
     return unpaused
@@ -105,7 +106,7 @@ def _are_offsets_aligned(
 ) -> bool:
     """Return whether the shards' offsets agree, and record how many examples they have applied.
 
-    Raises JobBusyError if a shard has no leader.
+    The result is also False if a leader does not respond. Raises JobBusyError if a shard has no leader in time.
     """
     while not job.leaders.wait_for_leaders(_POLL_S):
         if job.clock.monotonic_s() >= give_up_at_s or job.lifecycle.stopped.is_set():

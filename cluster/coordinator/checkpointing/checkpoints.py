@@ -60,10 +60,10 @@ _SAVE_S = 120.0
 _COUNTED_S = 2.0
 # Number and length of the waits for in-process workers to pause. A batch may be large.
 _STOP_LOOKS = 200
-_STOP_POLL_S = 0.05
+_PAUSE_POLL_S = 0.05
 # How often a caller that waits for another checkpoint reports the wait.
 _POLL_S = 0.1
-# Leaders free a smaller checkpoint's blocks at their next save, which spares them a call.
+# After a checkpoint of this size, an extra call makes the leaders free its blocks. Otherwise their next save does.
 _RELEASE_BYTES = 16 << 20
 
 
@@ -107,8 +107,11 @@ class Checkpoints:
 
         specs = job.layout.specs
         every_s = layer_interval_s(specs, job.plan.serve.layer_sync_interval_s)
+        # This is None if every model version has the layers.
         self._layers = None if every_s is None else LayerSchedule(layer_bytes(specs), every_s)
 
+        # `_commit_lock` is held for a whole checkpoint. It is reentrant, so that an operation which blocks checkpoints
+        # can commit its own. A checkpoint takes `_seal_lock` after it, which keeps other seals out of its cut.
         self._commit_lock = threading.RLock()
         self._seal_lock = threading.Lock()
         # By shard: the row count of each table at the last save, and the signature of the last fault.
@@ -149,10 +152,12 @@ class Checkpoints:
         layers: The readers that get large layers even if they are not due.
         """
         with self._sealing_lock():
-            due = self._add_due_layers(layers)
-            if due:  # large layers take longer to seal
+            readers = self._add_due_layers(layers)
+            has_large_layers = readers is not None and readers != Layers.OMITTED
+            if has_large_layers:  # they take longer to seal
                 deadline_s = max(deadline_s, _SEAL_S)
-            return self._seal_shards("seal", deadline_s, self._job.epochs.next_epoch(), due).epoch
+            epoch = self._job.epochs.next_epoch()
+            return self._seal_shards("seal", deadline_s, epoch, readers).epoch
 
     def _add_due_layers(self, layers: Layers) -> Layers | None:
         """Return the readers that get the layers with the next version, or None if every version has them."""
@@ -161,13 +166,16 @@ class Checkpoints:
             return None
 
         milestone = self._milestone()
-        is_due = milestone is not None and self._layers.begin_if_due(
-            job.clock.monotonic_s(), job.members.progress()[0], milestone
-        )
+        is_due = False
+        if milestone is not None:  # None means that replicas must wait for the layers
+            now_s = job.clock.monotonic_s()
+            examples, _ = job.members.progress()
+            is_due = self._layers.begin_if_due(now_s, examples, milestone)
         if is_due:
             layers |= Layers.SERVED
             if job.has_standbys:
                 layers |= Layers.SAVED
+        # Without replicas, drop SERVED.
         return layers if job.fleet.replicas else layers & Layers.SAVED
 
     def commit(
@@ -185,10 +193,12 @@ class Checkpoints:
         3. If the workers did not pause, wait briefly for their metrics.
         4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
 
-        A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
-        is set. `is_wanted` is called after step 3, with whether the metrics arrived in time. Returns None if it
-        is false or if nothing changed. Raises FencedError, StaleTermError, StoreError, OperationCancelledError
-        and, if `whole` is set, the shard servers' errors. With `is_served`, replicas get large layers at once.
+        whole: Raise a shard's error, such as ShardUnavailableError. Otherwise that shard keeps its stored state.
+        is_served: Give replicas the large layers at once.
+        is_wanted: Called after step 3, with whether the metrics arrived in time.
+
+        Returns None if nothing changed or `is_wanted` returns False. Raises FencedError, StaleTermError, StoreError,
+        OperationCancelledError.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
@@ -228,7 +238,7 @@ class Checkpoints:
         """Commit a checkpoint from the shard files already in the store, without saving new changes."""
         with self._commit_lock:
             job = self._job
-            saved = _SavedBlocks(job.epochs.next_epoch(), {})
+            saved = _SavedBlocks(job.epochs.next_epoch(), leaders={})
             return self._commit(saved, self._current_worker_state(), job.ownership.skips)
 
     def commit_latest_metrics(self) -> None:
@@ -246,6 +256,7 @@ class Checkpoints:
     def _seal_and_save(
         self, *, whole: bool, requested: WaitReporter, is_served: bool
     ) -> _SavedBlocks:
+        """Perform steps 1 and 2 of commit()."""
         job = self._job
         with self._sealing_lock():
             epoch = job.epochs.next_epoch()
@@ -294,7 +305,7 @@ class Checkpoints:
         job.fleet.request_heartbeat()
         try:
             for _ in range(_STOP_LOOKS):
-                if job.members.wait_for(self._are_workers_paused, _STOP_POLL_S):
+                if job.members.wait_for(self._are_workers_paused, _PAUSE_POLL_S):
                     break
             else:
                 return False, None
@@ -345,11 +356,12 @@ class Checkpoints:
         newest = self._store.newest
         if newest is None or newest.positions:
             return {}
-        # The checkpoint of a warm start has rows before any shard has reported them.
+        # A checkpoint without offsets is a warm start, which has rows before any shard has reported them.
         tables = newest.description.tables
         return {table: count for table, count in newest.rows.items() if table in tables}
 
     def _commit(self, saved: _SavedBlocks, worker: bytes | None, skips: Skips) -> Manifest:
+        """Commit the saved blocks. Raises NotSharedError if the store lacks a file that a leader has written."""
         n_bytes = sum(block.n_bytes for block in saved.blocks.values())
         rows = self._row_counts()
         written = WrittenEpoch(saved.heads(), n_bytes, saved.epoch, worker, skips, rows)
@@ -392,6 +404,7 @@ class Checkpoints:
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
     ) -> _SavedBlocks:
+        """Tell all leaders to seal `epoch`. The result lists those that did, and has no blocks yet."""
         job = self._job
         now_us = job.clock.now_us()
         leaders = job.leaders.by_shard()
@@ -400,19 +413,22 @@ class Checkpoints:
         if whole and len(leaders) < job.shard_count:
             raise ShardUnavailableError("a shard", "its leader is being replaced")
 
+        # A call with the full deadline keeps waiting while a shard makes progress. A periodic seal usually has a
+        # shorter one, and then does not wait for a slow shard.
+        extend = make_deadline_extender("seal") if deadline_s >= _SEAL_S else None
         responses = job.fanout.call_all(
             what,
             leaders,
             lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us, layers),
             deadline_s,
             requested,
-            # The next periodic version does not wait for a slow shard.
-            make_deadline_extender("seal") if deadline_s >= _SEAL_S else None,
+            extend,
         )
 
         for cursor in responses.results.values():
             job.epochs.record(cursor.epoch)
-        if self._layers and layers and responses.errors:
+        has_large_layers = layers is not None and layers != Layers.OMITTED
+        if self._layers is not None and has_large_layers and responses.errors:
             self._layers.record_failure(job.clock.monotonic_s())
         self._handle_leader_errors(responses.errors)
         if whole:
@@ -420,6 +436,7 @@ class Checkpoints:
         return _SavedBlocks(epoch, {shard: leaders[shard] for shard in responses.results})
 
     def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
+        """Have each leader write its changes since its stored cursor, and record the results in `saved`."""
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
         # After a cut, save no later epoch, because the worker state describes exactly this one.
@@ -443,8 +460,7 @@ class Checkpoints:
         self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
 
     def _drop_replaced_blocks(self, saved: _SavedBlocks, *, whole: bool) -> None:
-        """Discard changes saved by shard leaders that were since replaced, as a new leader cannot build on
-        them.
+        """Discard the blocks of leaders that have since been replaced, because a new leader cannot build on them.
 
         If a leader is replaced while the manifest is written, the new leader is restored from the store.
         """
@@ -503,6 +519,7 @@ class Checkpoints:
         job = self._job
         awaited = self._awaited_offsets(heads)
         workers = job.fleet.workers
+        # The heartbeats of a large job are far apart, which lengthens the waits below.
         heartbeat_s = heartbeat_interval_s(workers) if is_throttled(workers) else 0.0
 
         sharing_workers = job.ownership.taking_turns() if awaited else ()

@@ -28,9 +28,9 @@ _BARRIER_S = 20.0
 # How often to retry while a shard is being replaced. After that, the shard keeps its stored state.
 _ATTEMPTS = 20
 _PAUSE_S = 0.2
-# How long a finished job waits for a replaced shard to catch up. A user who stops the job expects a quick
-# exit. A user who waits for the end of the stream does not, but cluster calls have a deadline.
+# How long a finished job waits for a replaced shard to catch up if a user stops it, and so expects a quick exit.
 _RETRAIN_S = 10.0
+# The same wait if the user waits for the end of the stream. It is limited, because cluster calls have a deadline.
 _RETRAIN_TO_END_S = 300.0
 
 
@@ -65,13 +65,14 @@ class LastCheckpoint:
         Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
         job = self._job
-        # The routing table's version at the end of the stream, or None while training continues.
+        # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
+        # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
         finished = self._training.finished_version
         # After a reassignment, a finished job looks unfinished until its workers report again.
         had_ended = self._training.last_finished_version == job.leaders.routing_table.version
         if to_end:
             retrain_s = _RETRAIN_TO_END_S
-        elif finished or had_ended:
+        elif finished is not None or had_ended:
             retrain_s = _RETRAIN_S
         else:
             retrain_s = 0.0
@@ -80,8 +81,7 @@ class LastCheckpoint:
         try:
             for _ in range(_ATTEMPTS):
                 crash_point("last_checkpoint.wait")
-                # Every new leader changes the version. If it differs, the current leaders are not known to have
-                # reached the end. A job that is stopped in mid-stream does not wait, because its deadline has passed.
+                # A job that is stopped in mid-stream does not wait here, because its deadline has passed.
                 if finished != job.leaders.routing_table.version:
                     finished = self._wait_until_done(deadline_s, reporter)
 
@@ -101,6 +101,8 @@ class LastCheckpoint:
                         return
         except JobBusyError as error:
             job.notify(f"{error}; saving the current state")
+
+        # The workers did not pause, or all attempts failed. Save the shards that respond.
         self._try_commit(whole=False)
 
     def _wait_until_done(self, deadline_s: float, reporter: WaitReporter) -> tuple[int, int] | None:

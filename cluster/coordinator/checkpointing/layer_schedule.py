@@ -22,8 +22,9 @@ class LayerSchedule:
 
     def __init__(self, size_bytes: int, interval_s: float) -> None:
         self._interval_s = interval_s
-        self._early_syncs = _EARLY_BYTES // max(size_bytes, 1)
+        self._early_syncs_left = _EARLY_BYTES // max(size_bytes, 1)
         self._due_s = float("-inf")
+        # The count of examples and the milestone at the last sync.
         self._examples = 0
         self._milestone: object = None
 
@@ -35,9 +36,9 @@ class LayerSchedule:
         is_due = now_s >= self._due_s or milestone != self._milestone
         if not is_due:
             has_grown = examples > _GROWTH * self._examples
-            if not has_grown or self._early_syncs <= 0:
+            if not has_grown or self._early_syncs_left <= 0:
                 return False
-            self._early_syncs -= 1
+            self._early_syncs_left -= 1
 
         self._due_s = now_s + self._interval_s
         self._examples = examples
@@ -56,6 +57,7 @@ class ReplayTracker:
     """
 
     def __init__(self) -> None:
+        # The routing table of the last poll, and the highest count of examples at the first poll of that table.
         self._routing_version: object = None
         self._target_examples = 0
         self._has_caught_up = False

@@ -84,15 +84,17 @@ def adapt_plan_to_checkpoint(
     fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))
 
     notes = list[str]()
-    shards = len(stored.shards)
-    if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
-        # Rows at different stream offsets cannot share a shard.
+    stored_shards = len(stored.shards)
+    # Rows at different stream offsets cannot share a shard, so such a checkpoint keeps its number of shards.
+    cannot_reshard = not stored.aligned and stored_shards != len(fitted.shards)
+    if cannot_reshard and not fitted.needs_local_shard:
         notes.append(
-            f"checkpoint {stored.at.epoch} has {shards} shards at different stream offsets, so the job "
-            f"starts with {shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
+            f"checkpoint {stored.at.epoch} has {stored_shards} shards at different stream offsets, so the job "
+            f"starts with {stored_shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
         )
-        fitted = replace(fitted, shards=fitted.shard_specs(shards))
+        fitted = replace(fitted, shards=fitted.shard_specs(stored_shards))
 
+    # These are the features of the checkpoint, of the adapted plan, and of the job file as it is written.
     stored_features = stored.description.features
     features = fitted.shards[0].features
     listed_features = plan.shards[0].features
@@ -157,7 +159,11 @@ def plan_recovery(
         store.make_restorer().check(specs, wanted)
         first_checkpoint = store.write_warm_start(start)
         return Recovery(
-            specs, first_checkpoint.shards, first_checkpoint, first_checkpoint.at.epoch, is_new=True
+            specs,
+            chains=first_checkpoint.shards,
+            manifest=first_checkpoint,
+            newest=first_checkpoint.at.epoch,
+            is_new=True,
         )
 
     with store.open_catalog() as catalog:
@@ -167,6 +173,7 @@ def plan_recovery(
         if stored is not None:
             specs = plan.shard_specs(len(stored.shards))
 
+    # The restorer calls review_checkpoint() with the checkpoint that it chooses. An empty store keeps this review.
     review = Review()
 
     def review_checkpoint(manifest: Manifest) -> None:
@@ -188,18 +195,18 @@ def plan_recovery(
     if review.outdates_metrics:
         messages.append("reset on resume: the metrics, which described the previous model")
     if review.has_other_labels:
-        store.location.delete([GUARD])
-    if review.has_other_labels and plan.guard is not None:
-        messages.append(
-            f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"
-        )
+        store.location.delete([GUARD])  # the guard's saved baseline
+        if plan.guard is not None:
+            messages.append(
+                f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"
+            )
 
     is_older = bool(damaged) or wanted.epoch is not None
     return Recovery(
         tuple(specs),
-        chosen.chains,
-        review.apply_to(chosen.manifest, plan),
-        chosen.newest,
+        chains=chosen.chains,
+        manifest=review.apply_to(chosen.manifest, plan),
+        newest=chosen.newest,
         is_new=is_older or chosen.is_rewritten or review.is_changed,
         messages=tuple(messages),
     )

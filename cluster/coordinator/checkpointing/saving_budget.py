@@ -20,13 +20,17 @@ LONGEST_INTERVAL_S = 50.0
 
 
 class SavingBudget:
-    """Delays each checkpoint until the job has trained long enough to pay for the previous one."""
+    """Delays each checkpoint until the job has trained long enough to pay for the previous one.
+
+    After a checkpoint, the job earns bytes for its workers' training time and for wall time. The next checkpoint is
+    allowed once these cover the size of the previous one, after _IDLE_S without training, or after `longest_s`.
+    """
 
     def __init__(self, longest_s: float) -> None:
         self._longest_s = longest_s
         # The total training time in the last heartbeat, by worker number and process.
         self._reported_s: dict[tuple[int, str], float] = {}
-        self.spend(0, 0.0)
+        self.spend(n_bytes=0, began_s=0.0)
 
     def spend(self, n_bytes: int, began_s: float) -> None:
         """Record the size of a checkpoint, and the monotonic time at which it began."""
@@ -47,5 +51,6 @@ class SavingBudget:
 
         wall_s = now_s - self._began_s
         earned_bytes = self._training_s * _BYTES_PER_TRAINING_S + wall_s * _BYTES_PER_WALL_S
-        is_overdue = wall_s >= min(self._training_s + _IDLE_S, self._longest_s)
-        return earned_bytes >= self._spent_bytes or is_overdue
+        has_spare_time = wall_s >= self._training_s + _IDLE_S
+        is_overdue = wall_s >= self._longest_s
+        return earned_bytes >= self._spent_bytes or has_spare_time or is_overdue

@@ -31,7 +31,10 @@ MOST_IDS = 10_000
 def resolve_ids(
     model: ModelDescription, feature: str, ids: Sequence[str], definition: Definition | None
 ) -> dict[str, U64]:
-    """Return the distinct identities of a feature's IDs, under its column. Raises SpecError."""
+    """Return {the feature's column: the distinct identities of its IDs}. Raises SpecError.
+
+    An identity is the part of a feature ID that depends only on the value, so it applies to all features of the column.
+    """
     categorical = {
         entry.name: entry for entry in model.features or () if entry.kind == "categorical"
     }
@@ -58,16 +61,19 @@ def resolve_ids(
 
 def _item_features(definition: Definition | None) -> list[str]:
     """Return the names of the recommended item and its attributes, which a checkpoint does not mark."""
-    keys = {} if definition is None else json.loads(definition.text)
-    serve = keys.get("serve") or {}
-    section = keys.get("bandit") or serve.get("recommend") or {}
-    model_section = keys.get("candidates") or keys.get("model") or {}
-    item = section.get("item") or model_section.get("item")
+    job_file = {} if definition is None else json.loads(definition.text)
+    # Depending on the kind of job, the item is named in one of these four sections.
+    serve = job_file.get("serve") or {}
+    serving_section = job_file.get("bandit") or serve.get("recommend") or {}
+    model_section = job_file.get("candidates") or job_file.get("model") or {}
+    item = serving_section.get("item") or model_section.get("item")
     if not item:
         return []
 
-    attributes = [entry["name"] for entry in keys["features"] if entry.get("attribute_of") == item]
-    return [item, *attributes, *(section.get("attributes") or ())]
+    attributes = [
+        entry["name"] for entry in job_file["features"] if entry.get("attribute_of") == item
+    ]
+    return [item, *attributes, *(serving_section.get("attributes") or ())]
 
 
 def remaining_data(
@@ -115,6 +121,7 @@ def _data_in_checkpoints(
 
 
 def _data_in_streams(plan: JobConfig | None) -> Iterator[RemainingData]:
+    # Without a plan, the job's streams are unknown, so every kind is listed.
     if plan is None or plan.events is not None:
         age_s = None if plan is None or plan.events is None else plan.events.keep.age_s
         yield RemainingData("streams", "the event log", "events.keep deletes the records", age_s)
@@ -151,7 +158,7 @@ def _expiring_rows(
     """Describe the rows of a table or one of its slots, which last for the longest of their TTLs."""
     tables = {} if plan is None else {spec.name: spec for spec in plan.shards[0].tables}
     policies = tables[table].slots if tables else ()
-    ttls = [policy.ttl_s for policy in policies if slot in (None, policy.slot)]
+    ttls = [policy.ttl_s for policy in policies if slot is None or policy.slot == slot]
     # A TTL of None means that the rows never expire, so no time can be given.
     ttl_s = None if None in ttls else max(filter(None, ttls), default=None)
 

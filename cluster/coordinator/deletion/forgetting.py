@@ -39,7 +39,8 @@ def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bo
     def is_incomplete() -> bool:
         pending = job.deletions.current.pending
         heartbeats = job.members.replica_heartbeats(HEARD_WITHIN_S)
-        is_pending = any(is_among(ids[name], pending[name]).any() for name in pending.keys() & ids)
+        columns = pending.keys() & ids
+        is_pending = any(is_among(ids[column], pending[column]).any() for column in columns)
         return is_pending or any(heartbeat.deletions_version < version for heartbeat in heartbeats)
 
     while is_incomplete():
@@ -76,6 +77,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
         return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
 
     # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
+    # They go last, because purge_steps() reads them to find the users' pairs.
     for step_tables, chunks in purge_steps(users, items, tables, read):
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
@@ -93,4 +95,4 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
                 return  # a new leader may still have the rows
             if step_tables == USER_TABLES:  # 4
                 job.sample.save()
-                job.deletions.change(methodcaller("with_ids", pending, epoch))
+                job.deletions.change(methodcaller("with_ids", pending, purged_at=epoch))

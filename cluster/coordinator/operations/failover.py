@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
 
 # How long the election may go without progress.
 _LED_S = 300.0
+# How long to wait for a standby to reach the newest model version.
 _CAUGHT_UP_S = 2.0
 _POLL_S = 0.01
 _CALL_TIMEOUT_S = 5.0
@@ -35,8 +35,7 @@ _CALL_TIMEOUT_S = 5.0
 def fail_over(
     coordinator: Coordinator, shard: int, requested: WaitReporter = NO_REPORTER
 ) -> FailoverReport:
-    """Replace a shard's leader. Training pauses meanwhile in a single-process job, and continues on a
-    cluster.
+    """Replace a shard's leader. Training pauses meanwhile in a single-process job, and continues on a cluster.
 
     1. Wait briefly for a standby to reach the newest model version.
     2. If none does, commit a checkpoint, so that nothing has to be retrained.
@@ -48,8 +47,10 @@ def fail_over(
     """
     job = coordinator.job
     check_shard_exists(job, shard)
-    stops = job.fleet.stops_at_checkpoints
-    with paused_workers(job, "a failover", PAUSE_WORKERS_S, requested) if stops else nullcontext():
+    is_single_process = job.fleet.stops_at_checkpoints
+    if not is_single_process:
+        return _replace_leader(coordinator, shard, requested)
+    with paused_workers(job, "a failover", PAUSE_WORKERS_S, requested):
         return _replace_leader(coordinator, shard, requested)
 
 
@@ -68,6 +69,7 @@ def _replace_leader(
     crash_point("failover.wait_for_standby")
     if not _wait_for_standby(coordinator, shard, requested):
         if job.plan.store is None:
+            # NoStoreError takes the subject of its message, and adds that it needs a store.
             raise NoStoreError(
                 f"failover of shard {shard}, which has no standby that has caught up,"
             )
@@ -86,9 +88,9 @@ def _replace_leader(
     )
 
     leader = job.leaders.leader_of(shard)
-    left_s = coordinator.leadership.make_stall_timer(_LED_S)
+    time_left_s = coordinator.leadership.make_stall_timer(_LED_S)
     while leader is None or leader is old_leader or coordinator.leadership.is_electing(shard):
-        if not left_s() or job.lifecycle.stopped.is_set():
+        if time_left_s() <= 0 or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
         requested.report_waiting(f"another process to lead shard {shard}")

@@ -25,7 +25,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import phrases
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
@@ -69,7 +69,14 @@ _SILENT_S = 2.0
 _SAVE_S = 60.0
 _CLOSE_S = 5.0
 # The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
-_MOST_LATER = 4
+_MOST_LATER_CHECKPOINTS = 4
+
+
+class _LaterCheckpoint(NamedTuple):
+    """A checkpoint that is not yet known to be good, and the index of the guard window of its newest example."""
+
+    window: int
+    at: Cursor
 
 
 class PublishingGuard:
@@ -99,8 +106,8 @@ class PublishingGuard:
         self._good_checkpoint = (
             newest.at if newest is not None and newest.includes_all_shards else None
         )
-        # The checkpoints after _good_checkpoint, each with the index of the guard window of its newest example.
-        self._later_checkpoints: deque[tuple[int, Cursor]] = deque()
+        # The checkpoints after _good_checkpoint, oldest first, with at most one per guard window.
+        self._later_checkpoints: deque[_LaterCheckpoint] = deque()
 
         # Whether the shards were rolled back during the current hold. If so, the next normal guard window ends the hold.
         self._has_rolled_back = False
@@ -109,6 +116,7 @@ class PublishingGuard:
         self._reported: set[str] = set()
         # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
         self._unchecked = range(0)
+        # The checkpoint of the latest rollback that _record_checkpoint() has handled.
         self._last_rollback = coordinator.rolled_back
         self._restore_baseline()
 
@@ -144,27 +152,19 @@ class PublishingGuard:
 
         live = self._collect_worker_statistics()
         self._record_checkpoint()
+        # Decide after each guard window. Otherwise a later, normal one could hide an anomalous one.
         for number, seen in self._windows.take_closed_windows(live):
-            self._mark_history_good(number)
-            accepted = self._guard.accepted
-            self._guard.close_window(number, self._drop_stale_predictions(number, seen))
-            self._latest_window = number
-            # Decide after each guard window. Otherwise a normal one later in this loop could hide an anomalous one.
-            if self._job.publishing.hold is not None:
-                self._handle_ongoing_hold()
-            elif self._guard.alarms:
-                self._hold_publishing()
-            else:
-                self._mark_last_good(number)
-                # If the end of an acceptance were lost, the guard would accept bad data after a restart.
-                self._save_baseline(at_once=self._guard.accepted != accepted)
+            self._check_closed_window(number, seen)
         self._report_unchecked_windows()
 
-        opened = self._windows.current_window(live)
-        if opened is not None:
-            number, seen, passed = opened
+        # The guard window that is still open can raise an alarm too.
+        open_window = self._windows.current_window(live)
+        if open_window is not None:
+            number, seen, elapsed_share = open_window
             self._mark_history_good(number)
-            self._guard.check_window(number, self._drop_stale_predictions(number, seen), passed)
+            self._guard.check_window(
+                number, self._drop_stale_predictions(number, seen), elapsed_share
+            )
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold_publishing()
         else:
@@ -174,23 +174,43 @@ class PublishingGuard:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
 
+    def _check_closed_window(self, number: int, seen: Observation) -> None:
+        """Check a closed guard window. Then handle the current hold, begin one, or advance the last good checkpoint."""
+        self._mark_history_good(number)
+        # These are the metrics whose anomalies an operator has accepted. A normal guard window ends that acceptance.
+        accepted_before = self._guard.accepted
+        self._guard.close_window(number, self._drop_stale_predictions(number, seen))
+        self._latest_window = number
+
+        if self._job.publishing.hold is not None:
+            self._handle_ongoing_hold()
+        elif self._guard.alarms:
+            self._hold_publishing()
+        else:
+            self._mark_last_good(number)
+            # If the end of an acceptance were lost, the guard would accept bad data after a restart.
+            self._save_baseline(at_once=self._guard.accepted != accepted_before)
+
     def _report_unchecked_windows(self) -> None:
         """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range.
 
         `_windows` collects the skipped guard windows in a range, which this method clears once it is reported or
         ignored. Checks have resumed if the range has stopped growing and a later guard window has closed.
         """
-        before = self._unchecked
+        previously_skipped = self._unchecked
         skipped = self._windows.skipped
-        # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing while
-        # the guard is warming up, because it checks nothing then.
-        if not before and (len(skipped) <= 1 or not self._guard.is_ready(skipped.start)):
-            skipped = range(0)
-        elif not before:
-            self._job.notify(
-                f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
-            )
-        elif skipped == before and self._latest_window >= skipped.stop:
+        is_suspension_logged = bool(previously_skipped)
+
+        if not is_suspension_logged:
+            # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing
+            # while the guard is warming up, because it checks nothing then.
+            if len(skipped) > 1 and self._guard.is_ready(skipped.start):
+                self._job.notify(
+                    f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
+                )
+            else:
+                skipped = range(0)
+        elif skipped == previously_skipped and self._latest_window >= skipped.stop:
             begin, end = (
                 datetime.fromtimestamp(number * self._plan.window_s, UTC).isoformat()
                 for number in (skipped.start, skipped.stop)
@@ -208,24 +228,23 @@ class PublishingGuard:
         checkpoint = job.publishing.checkpoint
         wanted = {**job.publishing.others, job.plan.name: checkpoint}
 
+        # On each ready replica, both the job's own model and the live model must serve their wanted checkpoints.
         reverted = []
         for replica in job.members.replica_heartbeats(HEARD_WITHIN_S):
+            must_revert = (job.plan.name, replica.models.live)
             for model in replica.models.models:
-                if not replica.status.ready or model.name not in (
-                    job.plan.name,
-                    replica.models.live,
-                ):
+                if not replica.status.ready or model.name not in must_revert:
                     continue
-                # Ignore a challenger that is this job's model with other label weights. It shares the job's replica.
-                if model.name not in wanted and self._coordinator.models.is_trained_here(
-                    model.name
-                ):
+                # Ignore a model that is this job's own with other label weights. It shares the job's replica.
+                has_own_checkpoint = model.name in wanted
+                if not has_own_checkpoint and self._coordinator.models.is_trained_here(model.name):
                     continue
-                reverted.append(
-                    model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
-                )
+                serving = model.checkpoint
+                reverted.append(serving is not None and serving == wanted.get(model.name))
 
-        return checkpoint.epoch if checkpoint is not None and reverted and all(reverted) else 0
+        if checkpoint is None or not reverted or not all(reverted):
+            return 0
+        return checkpoint.epoch
 
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Return the statistics `seen`, without served predictions unless window `number` began after the last hold."""
@@ -233,7 +252,10 @@ class PublishingGuard:
         return seen if is_current else seen.without_served_stats()
 
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
-        """Record the workers' data statistics, and return the heartbeats of the active workers."""
+        """Record the workers' data statistics, and return the heartbeats of the workers that are training.
+
+        Statistics and heartbeats are keyed by their *source*, which is a worker's process and assignment generation.
+        """
         job = self._job
         awaited = set(job.ownership.taking_turns())
         self._windows.waits_for_all = bool(awaited)
@@ -242,7 +264,9 @@ class PublishingGuard:
         passed_s = now_s - self._polled_s
         self._polled_s = now_s
 
-        beats = job.members.recent_heartbeats(_SILENT_S + heartbeat_interval_s(job.fleet.workers))
+        recently_heard = job.members.recent_heartbeats(
+            _SILENT_S + heartbeat_interval_s(job.fleet.workers)
+        )
         latest = job.members.worker_heartbeats()
         switch = self._coordinator.history_switch
         # First record the final statistics of the history stage, whose heartbeats newer ones may have replaced.
@@ -256,7 +280,7 @@ class PublishingGuard:
                 continue
             source = heartbeat.process, heartbeat.generation
             self._windows.record(source, heartbeat.observed)
-            if heartbeat.phase == "learning" and worker in beats:
+            if heartbeat.phase == "learning" and worker in recently_heard:
                 live[source] = heartbeat
                 self._windows.add_idle_time(source, passed_s)
                 awaited.discard(worker)
@@ -280,19 +304,21 @@ class PublishingGuard:
             return
 
         window = self._windows.window_index_at(newest.event_ts_us)
-        is_same_window = bool(self._later_checkpoints) and self._later_checkpoints[-1][0] == window
-        self._later_checkpoints.append((window, newest.at))
+        is_same_window = (
+            bool(self._later_checkpoints) and self._later_checkpoints[-1].window == window
+        )
+        self._later_checkpoints.append(_LaterCheckpoint(window, newest.at))
         if is_same_window:
-            del self._later_checkpoints[-2]
-        elif len(self._later_checkpoints) > _MOST_LATER:
+            del self._later_checkpoints[-2]  # the new entry replaces the previous one
+        elif len(self._later_checkpoints) > _MOST_LATER_CHECKPOINTS:
             # The list is full. Normally, keep the oldest checkpoint, because it is the next to be marked as good.
             # During a hold, drop the oldest, because it may have trained on the anomalous data.
             del self._later_checkpoints[0 if is_held else 1]
 
     def _mark_last_good(self, number: int) -> None:
         """Mark the newest checkpoint from before guard window `number` as the last good checkpoint."""
-        while self._later_checkpoints and self._later_checkpoints[0][0] < number:
-            self._good_checkpoint = self._later_checkpoints.popleft()[1]
+        while self._later_checkpoints and self._later_checkpoints[0].window < number:
+            self._good_checkpoint = self._later_checkpoints.popleft().at
 
     def _mark_history_good(self, number: int) -> None:
         """Mark the last checkpoint of the history stage as good, so that no alarm undoes the training on that stage.
@@ -302,20 +328,22 @@ class PublishingGuard:
         switch = self._coordinator.history_switch
         if switch is None or number < self._windows.window_index_at(switch.until_us):
             return
-        end = switch.checkpoint
-        switch.checkpoint = None
-        if end is not None and self._job.publishing.hold is None:
-            self._good_checkpoint = end
+        history_end = switch.checkpoint
+        switch.checkpoint = None  # so that each switch is handled once
+        if history_end is not None and self._job.publishing.hold is None:
+            self._good_checkpoint = history_end
             self._later_checkpoints.clear()
 
     def _handle_ongoing_hold(self) -> None:
         """Continue the hold, roll back or end the hold, after a guard window has closed."""
         guard = self._guard
+        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
         if rolls_back and self._good_checkpoint is not None:
             # Wait while the data itself is anomalous. Since the shards train on it, any earlier rollback must be
             # repeated.
-            if not guard.is_model_only_anomaly:
+            is_data_anomalous = not guard.is_model_only_anomaly
+            if is_data_anomalous:
                 self._has_rolled_back = False
                 return
             if not self._has_rolled_back:
@@ -433,6 +461,7 @@ class PublishingGuard:
         if job.plan.store is None:
             return
         store = job.store.require_store("the guard")
+        # Pruning calls this from another thread, so it iterates over a copy of the deque.
         store.maintenance.protect_from_pruning(
             lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
         )
@@ -442,7 +471,7 @@ class PublishingGuard:
 
         with store.open_catalog() as catalog:
             location = catalog.location
-            held = catalog.take_inventory().pins.get(LAST_GOOD)
+            last_good = catalog.take_inventory().pins.get(LAST_GOOD)
         with suppress(FileMissingError):
             try:
                 restore_guard(self._guard, location.read(GUARD))
@@ -451,12 +480,12 @@ class PublishingGuard:
 
         hold = job.publishing.hold
         # Either the snapshot `last-good` or the saved hold shows that publishing was held.
-        if held is None and hold is None:
+        if last_good is None and hold is None:
             return
-        self._good_checkpoint = held or job.publishing.checkpoint
+        self._good_checkpoint = last_good or job.publishing.checkpoint
         hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
-        self._coordinator.holds.set_hold(replace(hold, checkpoint=held), saves=False)
-        where = "" if held is None else f" at the checkpoint of epoch {held.epoch}"
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=last_good), saves=False)
+        where = "" if last_good is None else f" at the checkpoint of epoch {last_good.epoch}"
         job.notify(
             f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal, or with "
             "ps-admin resume publishing"
@@ -466,8 +495,8 @@ class PublishingGuard:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
         job = self._job
         now_s = self._job.clock.monotonic_s()
-        is_young = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
-        if job.plan.store is None or (is_young and not at_once):
+        was_just_saved = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
+        if job.plan.store is None or (was_just_saved and not at_once):
             return
         self._saved_s = now_s
         try:

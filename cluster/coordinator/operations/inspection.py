@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 def table_statuses(job: CoordinatorContext) -> list[TableStatus]:
     """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
     by_shard = call_all_leaders(job, "tables", lambda port: port.tables())
+    # Every shard lists the same tables in the same order.
     return [
         _merge_tables([of_shard[number] for of_shard in by_shard])
         for number in range(len(by_shard[0]))

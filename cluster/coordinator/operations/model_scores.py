@@ -45,17 +45,17 @@ class _WindowRanking(NamedTuple):
 
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
-    choice = coordinator.models
+    served = coordinator.models
     job = coordinator.job
     job_metrics = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
     models = {job.plan.name: job_metrics}
-    for name in choice.names:
-        followed = choice.followed_model(name)
+    for name in served.names:
+        followed = served.followed_model(name)
         if followed is not None:
             models[name] = (
                 job_metrics if followed.shares_replica else _read_stored_metrics(followed)
             )
-    return score_models(models, models.get(choice.live_model) or ProgressiveMetrics())
+    return score_models(models, models.get(served.live_model) or ProgressiveMetrics())
 
 
 def score_models(
@@ -73,38 +73,47 @@ def score_models(
 
 def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[str, int]]:
     """Return each model's value against the live model since both were added, and its pending requests."""
-    choice = coordinator.models
+    served = coordinator.models
     job = coordinator.job
     earnings = restore_metrics(job.members.merged_state(), job.plan.train.metrics).earnings
     if earnings is None:
         return {}, {}
 
     # The version of the serving record at which each model was added.
-    added = {source.name: source.added for source in choice.record.sources}
+    added = {source.name: source.added for source in served.record.sources}
     earliest = min(added.values(), default=0)
 
     values = {}
     pending = {}
-    for name in choice.names:
-        first = max(added.get(name, earliest), added.get(choice.live_model, earliest))
-        versions = range(first, choice.record.version + 1)
+    for name in served.names:
+        # Compare from the version at which the later of the two was added. The job's own model has no entry.
+        first = max(added.get(name, earliest), added.get(served.live_model, earliest))
+        versions = range(first, served.record.version + 1)
         pending[name] = earnings.arms.pending_requests(name, earnings.spec.value_weights, versions)
 
-        compare = partial(earnings.arms.compare, name, choice.live_model, versions=versions)
+        compare = partial(earnings.arms.compare, name, served.live_model, versions=versions)
         outcome = compare(earnings.spec.value_weights)
         if outcome is not None:
             by_label = {
                 label.name: compare({label.name: 1.0}) for label in earnings.spec.summed_labels
             }
-            # A comparison is (requests, value per request, difference, margin).
-            labels = {label: result[1] for label, result in by_label.items() if result is not None}
-            values[name] = ModelValue(*outcome, labels)
+            labels = {
+                label: result.value for label, result in by_label.items() if result is not None
+            }
+            values[name] = ModelValue(
+                requests=outcome.requests,
+                per_request=outcome.value,
+                difference=outcome.difference,
+                margin=outcome.margin,
+                labels=labels,
+            )
     return values, pending
 
 
 def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
-    """Compare a model's log loss with the live model's over common time windows. Return None if there are
-    none.
+    """Compare a model's log loss with the live model's over common windows. Return None if there are none.
+
+    A window is common if both models have scored the same, nonzero number of examples in it.
 
     The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
@@ -125,15 +134,20 @@ def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
         (window.metrics.log_loss or 0.0) - (live_window.metrics.log_loss or 0.0)
         for window, live_window in common
     ]
-    difference = _mean_and_margin(np.array(differences), weights)
-    return ModelScore(total.examples, total.log_loss, total.auc, total.calibration, *difference)
+    difference, margin = _mean_and_margin(np.array(differences), weights)
+    return ModelScore(
+        total.examples, total.log_loss, total.auc, total.calibration, difference, margin
+    )
 
 
 def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
+    """Compare a model's ranking quality with the live model's over common windows. Return None if there are none."""
     # Choose a measure that both models have: hit rate without labels, GAUC with impressions, and otherwise AUC.
     spec = replace(
         metrics.spec,
-        ranked=(0,),
+        ranked=(
+            0,
+        ),  # this marks the first label as ranked, so that `loss_name` names a ranking loss
         has_labels=metrics.spec.has_labels and live.spec.has_labels,
         impressions=metrics.ranking() is not None and live.ranking() is not None,
     )
@@ -148,21 +162,35 @@ def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> 
     if not common:
         return None
 
-    sizes, values, of_live = np.array(common).T
-    loss = 1 - float(np.average(values, weights=sizes))
+    sizes, qualities, live_qualities = np.array(common).T
+    loss = 1 - float(np.average(qualities, weights=sizes))
     # The loss is 1 - quality, so the model's loss minus the live loss is the live quality minus the model's.
-    difference = _mean_and_margin(of_live - values, sizes)
-    return ModelScore(int(sizes.sum()), None, None, None, *difference, spec.loss_name, loss)
+    difference, margin = _mean_and_margin(live_qualities - qualities, sizes)
+    return ModelScore(
+        examples=int(sizes.sum()),
+        log_loss=None,
+        auc=None,
+        calibration=None,
+        difference=difference,
+        margin=margin,
+        loss_name=spec.loss_name,
+        loss=loss,
+    )
 
 
 def _ranking_by_window(
     metrics: ProgressiveMetrics, spec: MetricsSpec
 ) -> dict[tuple[int, ...], _WindowRanking]:
-    """Return the ranking quality of each closed window. Comparable windows have equal keys."""
+    """Return the ranking quality of each closed window. Comparable windows have equal keys.
+
+    A key is the window's begin and end, and then its number of examples or, without labels, the k of its top-k metrics.
+    """
     if not spec.has_labels:
-        sampled = metrics.retrieval.windows()[:-1] if metrics.retrieval else []
+        # The last window is still open.
+        closed = metrics.retrieval.windows()[:-1] if metrics.retrieval else []
         return {
-            (*span, top.k): _WindowRanking(top.requests, top.hit_rate) for *span, top in sampled
+            (begin_us, end_us, top.k): _WindowRanking(top.requests, top.hit_rate)
+            for begin_us, end_us, top in closed
         }
 
     rankings: dict[tuple[int, ...], _WindowRanking] = {}
@@ -174,9 +202,10 @@ def _ranking_by_window(
 
 
 def _mean_and_margin(differences: F64, weights: F64) -> tuple[float, float | None]:
+    """Return the weighted mean of the windows' differences, and its jackknife margin if there are enough windows."""
     margin = None
     if len(weights) >= _LEAST_WINDOWS:
-        # Entry 0 is the mean of all windows, and each later entry leaves some of the data out.
+        # Entry 0 is the mean of all windows, and each later entry leaves one window out.
         means = leave_one_out_sums(differences * weights) / leave_one_out_sums(weights)
         margin = jackknife_margin(means[1:], level=_LEVEL)
     return float(np.average(differences, weights=weights)), margin

@@ -31,33 +31,33 @@ _SWITCH_S = 30.0
 
 def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[ServedModel]:
     """Return all served models, the live one first. `scored` adds metrics from the challengers' stores."""
-    choice = coordinator.models
+    served = coordinator.models
     reports = _replica_reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
     values, pending = model_values(coordinator) if scored else ({}, {})
 
     models = []
-    for name in sorted(choice.names, key=lambda name: name != choice.live_model):
+    for name in sorted(served.names, key=lambda name: name != served.live_model):
         statuses = [model for report in reports for model in report.models if model.name == name]
         ready = [report for report in reports if _is_ready(report, name)]
-        behind = _known_lags_s(ready, name)
-        label: Literal["live", "candidate"] = "live" if name == choice.live_model else "candidate"
-        faults = [choice.faults.get(name), *(status.fault for status in statuses)]
-        is_trained_here = choice.is_trained_here(name)
+        lags_s = _known_lags_s(ready, name)
+        label: Literal["live", "candidate"] = "live" if name == served.live_model else "candidate"
+        faults = [served.faults.get(name), *(status.fault for status in statuses)]
+        is_trained_here = served.is_trained_here(name)
         trainer = (
             _own_trainer_status(coordinator)
             if is_trained_here
-            else choice.trainers.trainer_of(name)
+            else served.trainers.trainer_of(name)
         )
 
         models.append(
             ServedModel(
                 name=name,
                 label=label,
-                share=_traffic_share(choice.record, name, label),
+                share=_traffic_share(served.record, name, label),
                 ready=sum(status.ready for status in statuses),
                 replicas=coordinator.job.fleet.replicas,
-                behind_s=max(behind, default=None),
+                behind_s=max(lags_s, default=None),
                 age_s=max(
                     (status.staleness_s or 0.0 for status in statuses if status.ready), default=None
                 ),
@@ -98,13 +98,13 @@ def add_model(
     SpecError, a job-file error, NoStoreError or StoreError.
     """
     job = coordinator.job
-    choice = coordinator.models
+    served = coordinator.models
     check_multi_model_support(job)
     requested.report_waiting("the store of the other job")
-    model = choice.read(source)
+    model = served.read(source)
     requested.end_wait()
 
-    if model.name in choice.names:
+    if model.name in served.names:
         raise SpecError(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
             "or remove that model first"
@@ -127,7 +127,8 @@ def add_model(
             record, shares=shares, sources=(*record.sources, replace(source, name=model.name))
         )
 
-    choice.update_models(with_model_added, model, requested)
+    served.update_models(with_model_added, model, requested)
+    # During a pause or hold, the new model needs a pinned checkpoint too.
     if not job.publishing.is_enabled:
         coordinator.holds.save()
 
@@ -136,8 +137,8 @@ def set_model_share(
     coordinator: Coordinator, name: str, share: float, requested: WaitReporter = NO_REPORTER
 ) -> None:
     """Set a challenger's share of the requests. Raises SpecError, StoreError."""
-    choice = coordinator.models
-    _check_model_exists(choice.names, name)
+    served = coordinator.models
+    _check_model_exists(served.names, name)
 
     def with_share_set(record: ServingRecord) -> ServingRecord:
         if name == (record.live or coordinator.plan.name):
@@ -149,15 +150,15 @@ def set_model_share(
         _check_shares(shares)
         return replace(record, shares=shares)
 
-    choice.update_models(with_share_set, requested=requested)
+    served.update_models(with_share_set, requested=requested)
 
 
 def remove_model(
     coordinator: Coordinator, name: str, requested: WaitReporter = NO_REPORTER
 ) -> None:
     """Remove a challenger. Its requests in flight still complete. Raises SpecError, StoreError."""
-    choice = coordinator.models
-    _check_model_exists(choice.names, name)
+    served = coordinator.models
+    _check_model_exists(served.names, name)
     if name == coordinator.plan.name:
         raise SpecError(
             f"{name} is this job's own model and cannot be removed; to send it no requests, run: "
@@ -173,7 +174,8 @@ def remove_model(
             sources=tuple(source for source in record.sources if source.name != name),
         )
 
-    choice.update_models(with_model_removed, requested=requested)
+    served.update_models(with_model_removed, requested=requested)
+    # During a pause or hold, release the model's pinned checkpoint.
     if not coordinator.job.publishing.is_enabled:
         coordinator.holds.save()
 
@@ -197,27 +199,28 @@ def promote(
     After a crash past step 2, the next coordinator completes the switch. A new replica loads the live model
     before it serves. Raises SpecError, StoreError, or JobBusyError if a replica has not switched yet.
     """
-    choice = coordinator.models
-    _check_model_exists(choice.names, name)
+    served = coordinator.models
+    _check_model_exists(served.names, name)
     members = coordinator.job.members
-    version = choice.record.version
+    version = served.record.version
 
     def with_model_promoted(record: ServingRecord) -> ServingRecord:
         shares = {other: share for other, share in record.shares.items() if other != name}
         return replace(record, live=name, shares=shares)  # 5
 
-    if name != choice.live_model:
-        trainer = choice.trainers.trainer_of(name)
+    if name != served.live_model:
+        trainer = served.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
         _check_model_ready(  # 1
-            name, _replica_reports(coordinator), choice.faults.get(name), max_behind_s, state
+            name, _replica_reports(coordinator), served.faults.get(name), max_behind_s, state
         )
-        version = choice.update_models(with_model_promoted, requested=requested)  # 2, 3
+        version = served.update_models(with_model_promoted, requested=requested)  # 2, 3
 
     def have_replicas_switched() -> bool:
         requested.report_waiting("every replica to switch")
-        now = _replica_reports(coordinator)
-        return all(report.version >= version and report.live in ("", name) for report in now)
+        reports = _replica_reports(coordinator)
+        # `live` is empty in the report of a replica that has no set of several models.
+        return all(report.version >= version and report.live in ("", name) for report in reports)
 
     requested.mark_uncancelable()
     if not members.wait_for(have_replicas_switched, _SWITCH_S):  # 4
@@ -228,6 +231,7 @@ def promote(
 
 
 def _replica_reports(coordinator: Coordinator) -> list[ModelsReport]:
+    """Return the models of each replica that is up and has sent a recent heartbeat."""
     absent = coordinator.job.fleet.down_reasons()
     return [
         replica.models
@@ -274,20 +278,20 @@ def _check_model_ready(
             + (f": {why}" if why else "; it is still loading, so try again in a moment")
         )
 
-    behind = _known_lags_s(ready, name)
-    if len(behind) < len(ready):
+    lags_s = _known_lags_s(ready, name)
+    if len(lags_s) < len(ready):
         raise SpecError(
             f"{name} has not trained on anything yet; wait until its job has trained on some data"
         )
-    behind_s = max(behind)
+    behind_s = max(lags_s)
     # The negated form also rejects a limit of NaN.
     if not behind_s <= max_behind_s:
-        over = {"vanished": "has died", "ended": "has ended"}.get(trainer)
-        todo = "check that its job is running and wait until it catches up"
-        if over is not None:
-            todo = f"its job {over}: start it again"
+        how_ended = {"vanished": "has died", "ended": "has ended"}.get(trainer)
+        advice = "check that its job is running and wait until it catches up"
+        if how_ended is not None:
+            advice = f"its job {how_ended}: start it again"
         raise SpecError(
-            f"{name} is {behind_s:,.0f} s of event time behind the most recent served model; {todo}, or "
+            f"{name} is {behind_s:,.0f} s of event time behind the most recent served model; {advice}, or "
             f"allow the lag with --max-behind {behind_s + 1:.0f}s"
         )
 
@@ -296,10 +300,10 @@ def _check_request_columns(
     coordinator: Coordinator, model: FollowedModel, *, new_columns: bool
 ) -> None:
     """Raise SpecError if the model reads columns that requests do not include."""
-    choice = coordinator.models
+    served = coordinator.models
     known = set(input_fields(coordinator.plan.examples.features))
-    for name in choice.names:
-        followed = choice.followed_model(name)
+    for name in served.names:
+        followed = served.followed_model(name)
         if followed is not None:
             known.update(input_fields(followed.features))
 

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 # Machines may have to be started for the new shards.
-_ROOM_S = 600.0
+_CAPACITY_TIMEOUT_S = 600.0
 # How long to wait for running leader elections.
-_REPLACED_S = 60.0
+_ELECTIONS_TIMEOUT_S = 60.0
 # How long a restored process may take to become the leader.
 _LEAD_S = 60.0
 
@@ -84,7 +84,7 @@ def reshard(
     supervisor.cancel_retirement()
     try:
         crash_point("reshard.resize")
-        job.fleet.resize(shards, _ROOM_S, reporter)
+        job.fleet.resize(shards, _CAPACITY_TIMEOUT_S, reporter)
         await_checkpoint(coordinator, reporter)
         with turn():
             store, specs = _validate_reshard(coordinator, shards, is_detour=is_detour)
@@ -106,10 +106,11 @@ def _reshard(
     specs: tuple[ShardSpec, ...],
     reporter: WaitReporter,
 ) -> ReshardReport:
-    """Reshard the job while the operation lock is held."""
+    """Perform steps 2 to 8 of reshard(), and resume the workers. The caller holds the operation lock."""
     job = coordinator.job
     shards = len(specs)
     old_shard_count = job.shard_count
+    # Let a running compaction end before the workers pause, which keeps the pause short.
     with store.compaction_canceled():
         await_maintenance(job, store, reporter)
 
@@ -118,7 +119,7 @@ def _reshard(
         store.compaction_canceled(),  # another compaction may have started since
         store.maintenance_paused(),
         paused_workers(job, "resharding", PAUSE_WORKERS_S, reporter),
-        coordinator.leadership.suspend_elections(_REPLACED_S, reporter),
+        coordinator.leadership.suspend_elections(_ELECTIONS_TIMEOUT_S, reporter),
         coordinator.checkpoints.block_checkpoints(reporter),
     ):
         began_s = job.clock.monotonic_s()
@@ -274,6 +275,7 @@ def _activate_leaders(
     generation: int,
     reporter: WaitReporter,
 ) -> list[ShardLeader]:
+    """Tell the restored instances to lead, and return them as leaders in shard order, without publishing them."""
     epoch = job.epochs.newest
 
     def lead(_: int, process: InstanceProcess) -> ShardServerStatus:

@@ -47,18 +47,23 @@ class OffsetRetirement:
         self._retry_s = _WAIT_S
 
     def step(self, listed: set[str]) -> bool:
-        """Retire or restore offsets if that is due. Return whether assigning the `listed` partitions must wait."""
+        """Retire or restore offsets if that is due. Return whether assigning the `listed` partitions must wait.
+
+        It must wait if a move is due but a shard has no leader, and after a move, which has changed the retired offsets.
+        A failed move raises its PsError, unless it was canceled, and is retried after a growing delay.
+        """
         job = self._job
         newest = self._job.store.newest
         if newest is None or not listed or job.clock.monotonic_s() < self._next_s:
             return False
 
         # A replay with delayed labels needs the offsets to delete its served values.
-        is_due = (
+        must_retire = (
             job.plan.train.delay is None
             and len(_unlisted_partitions(newest.positions, listed)) >= _FEWEST
         )
-        if not is_due and not job.ownership.returned:
+        must_restore = bool(job.ownership.returned)
+        if not must_retire and not must_restore:
             return False
         if not job.leaders.routing_table.has_all_leaders:
             return True
@@ -84,14 +89,17 @@ class OffsetRetirement:
         job = self._job
         with (
             coordinator.operations.track(_OPERATION) as operation,
-            coordinator.operations.hold_operation_lock(operation, None, timeout_s=_WAIT_S),
+            coordinator.operations.hold_operation_lock(operation, state=None, timeout_s=_WAIT_S),
             paused_workers(job, _OPERATION, _WAIT_S, operation),
             coordinator.leadership.suspend_elections(_WAIT_S, operation),
             coordinator.checkpoints.block_checkpoints(operation),
         ):
             present = commit_current_state(coordinator, operation)
             target = self._write_rollback_target(present, listed)
-            switch_to_checkpoint(coordinator, target, present, job.ownership.skips, None, operation)
+            stage = None  # keep the current stage of the stream
+            switch_to_checkpoint(
+                coordinator, target, present, job.ownership.skips, stage, operation
+            )
 
     def _write_rollback_target(self, present: Manifest, listed: set[str]) -> Manifest:
         """Write the retired offsets, and return a rollback target that has their sums instead."""
@@ -112,6 +120,11 @@ class OffsetRetirement:
 
 
 def _unlisted_partitions(positions: Positions, listed: set[str]) -> list[str]:
-    """Return the partitions of unlisted files, except the last, whose name shows the job's stage."""
+    """Return the partitions of input files that the source no longer lists, except the last one by name.
+
+    That one stays in the shards, so that their offsets still show whether the job is in its history or live stage.
+    """
     unlisted = (name for name in positions.keys() - listed if strip_pass_suffix(name) not in listed)
-    return sorted(filter(has_fingerprint, unlisted))[:-1]
+    # Only the partitions of files have a fingerprint of their contents.
+    files = sorted(filter(has_fingerprint, unlisted))
+    return files[:-1]

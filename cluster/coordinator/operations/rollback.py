@@ -45,11 +45,13 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.server.port import RollbackResult, ShardPort
-    from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.ps.store.changes.reset_filter import ResetFilter
+    from trilith.ps.store.manifest import Manifest, ShardChain, Skips
 
 # How long to wait for running leader elections.
-_REPLACED_S = 60.0
+_ELECTIONS_TIMEOUT_S = 60.0
 # How long to retry the commit during a store outage.
 _COMMIT_S = 60.0
 _RETRY_S = 0.5
@@ -65,7 +67,7 @@ def prepare_rollback(
     """
     reporter.report_waiting("the store")
     with _validate_rollback(coordinator.job, epoch, skips) as (target, _):
-        # The rollback waits for a leader that is being replaced.
+        # A missing leader is no error here, because roll_back() waits until it has been replaced.
         with suppress(ShardUnavailableError, NotLeadingError):
             _compare_with_checkpoint(coordinator.job, target, reporter)
         await_checkpoint(coordinator, reporter)
@@ -132,13 +134,14 @@ def _use_checkpoint_layout(
 def _roll_back(
     coordinator: Coordinator, target: Manifest, all_skips: Skips, reporter: WaitReporter
 ) -> RollbackReport:
+    """Perform the steps of roll_back() for a validated target. `all_skips` replaces the job's skip ranges."""
     job = coordinator.job
     learned_again = subtract_ranges(job.ownership.skips, all_skips)
 
     crash_point("rollback.pause")
     with (
         paused_workers(job, "rollback", PAUSE_WORKERS_S, reporter),
-        coordinator.leadership.suspend_elections(_REPLACED_S, reporter),
+        coordinator.leadership.suspend_elections(_ELECTIONS_TIMEOUT_S, reporter),
         coordinator.checkpoints.block_checkpoints(reporter),
     ):
         began_s = job.clock.monotonic_s()
@@ -150,6 +153,7 @@ def _roll_back(
         if newly_skipped:
             job.sample.discard()  # the recent examples may be the bad data
 
+        # A checkpoint without staged offsets precedes the live stage. A job without stages ignores this value.
         stage = current_stream_stage(target.positions) or "history"
         manifest, generation, results = switch_to_checkpoint(
             coordinator, target, present, all_skips, stage, reporter
@@ -193,7 +197,11 @@ def switch_to_checkpoint(
     stage: Stage | None,
     reporter: WaitReporter,
 ) -> tuple[Manifest, int, list[RollbackResult]]:
-    """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results."""
+    """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results.
+
+    The caller has paused the workers, suspended elections, blocked checkpoints, and committed `present`.
+    stage: The stage of the stream to continue with, or None to keep the current one.
+    """
     job = coordinator.job
     reporter.mark_uncancelable()
     crash_point("rollback.next_generation")
@@ -223,16 +231,16 @@ def switch_to_checkpoint(
     job.ownership.revoke(all_skips, read_worker_state(target), stage=stage, uneven=uneven)
 
     crash_point("rollback.route")
-    for shard, led in job.leaders.by_shard().items():
-        job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
+    for shard, leader in job.leaders.by_shard().items():
+        routing_entry = replace(leader.leader, generation=generation)
+        job.leaders.put(shard, replace(leader, leader=routing_entry))
     return manifest, generation, results
 
 
 def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:
-    """Report what a rollback would change, without performing it. Commits a checkpoint while training
-    continues.
+    """Report what a rollback would change, without performing it. Raises the same errors as roll_back().
 
-    The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
+    This commits a checkpoint while training continues. The shard leaders then compare their rows with the target.
     """
     job = coordinator.job
     with _validate_rollback(job, epoch, skips) as (target, all_skips):
@@ -282,6 +290,7 @@ def _validate_rollback(
         )
 
     with store.maintenance.pin_checkpoint(target.at):
+        # Read the manifest again, because pruning may have deleted the checkpoint before it was pinned.
         intact = store.without_damage(store.manifest_at(epoch), set())
         if intact is None:
             raise NoCheckpointError(
@@ -342,38 +351,52 @@ def _restore_leaders(coordinator: Coordinator) -> None:
 def _commit_as_base_snapshots(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
     """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
     store = job.store.require_store("rollback")
-    damaged: set[str] = set()
-    source = target
     convert = build_reset_filter(target, job.layout.specs)
 
     def commit() -> Manifest:
         epoch = job.epochs.next_epoch()
         # The base snapshots hold all rows, so this epoch has no blocks.
-        return store.commit(
-            WrittenEpoch({}, 0, epoch, target.worker, skips, target.rows, target.event_ts_us)
+        written = WrittenEpoch(
+            headers={},
+            n_bytes=0,
+            at=epoch,
+            worker=target.worker,
+            skips=skips,
+            rows=target.rows,
+            event_ts_us=target.event_ts_us,
         )
+        return store.commit(written)
 
     with store.compaction_canceled(), store.maintenance_paused():
         old_chains = store.chains
-        chains = None
-        while chains is None:
-            at = Cursor(job.epochs.next_epoch(), store.next_generation())
-            try:
-                chains = store.make_restorer().reshard(source, job.shard_count, at, convert)
-            except (CorruptFileError, FileMissingError) as error:
-                damaged.add(error.name)
-                intact = store.without_damage(target, damaged)
-                if intact is None:
-                    raise
-                source = intact
+        chains = _write_base_snapshots(job, store, target, convert)
 
-        store.next_generation()  # see Restorer.reshard()
+        # A job must continue at a higher generation than that of its base snapshots.
+        store.next_generation()
         store.replace_chains(chains)
         try:
             return _commit(job, commit)
         except BaseException:
             store.replace_chains(old_chains)
             raise
+
+
+def _write_base_snapshots(
+    job: CoordinatorContext, store: CheckpointStore, target: Manifest, convert: ResetFilter
+) -> tuple[ShardChain, ...]:
+    """Rewrite a checkpoint as one base snapshot per shard. After a damaged file, retry with files that replace it."""
+    damaged: set[str] = set()
+    source = target
+    while True:
+        at = Cursor(job.epochs.next_epoch(), store.next_generation())
+        try:
+            return store.make_restorer().reshard(source, job.shard_count, at, convert)
+        except (CorruptFileError, FileMissingError) as error:
+            damaged.add(error.name)
+            intact = store.without_damage(target, damaged)
+            if intact is None:
+                raise
+            source = intact
 
 
 def _commit(job: CoordinatorContext, commit: Callable[[], Manifest]) -> Manifest:

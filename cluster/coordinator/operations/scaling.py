@@ -44,15 +44,16 @@ def scale(
             "resume publishing first"
         )
 
-    # Paused workers have no batch in flight, and have reported all their metrics.
+    # Workers are paused only if some are removed. They then have no batch in flight, and have reported all their metrics.
     pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, operation)
     deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)
     with (
         fleet.scaling(workers, replicas, deadline_s, operation) as commit,
-        coordinator.operations.hold_operation_lock(operation, None, timeout_s=_WAIT_S),
+        coordinator.operations.hold_operation_lock(operation, state=None, timeout_s=_WAIT_S),
         pause if workers < fleet.workers else nullcontext(),
     ):
-        job.store.renew_lease()  # partitions cannot be reassigned without the store
+        # Fail before the commit if the store is down, because partitions cannot be reassigned without it.
+        job.store.renew_lease()
         operation.mark_uncancelable()
         commit()
         job.members.resize(workers, replicas)

@@ -22,7 +22,7 @@ from trilith.ingest.sources.staged import StagedSource
 from trilith.ps.store.names import retired_offset_files
 from trilith.ps.store.records.partition_names import read_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.stream import current_stream_stage, parse_stage_partition
+from trilith.ps.stream import parse_stage_partition
 from trilith.worker.metrics.progressive import state_kept_after_reset
 from trilith.worker.reporting.heartbeat import Assignment
 
@@ -87,16 +87,16 @@ class Partitions:
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
         listed = self.names_in_stage(self.stage, known)
-        if not self._has_reported_shuffle and any(
-            FilePart.from_name(name).order for name in listed
-        ):
+        # The name of a shuffled file's partition includes the order in which its records are read.
+        orders = (FilePart.from_name(name).order for name in listed)
+        if not self._has_reported_shuffle and any(orders):
             self._has_reported_shuffle = True
             self._notify(RoutineMessage(_SHUFFLED))
             self.drifting = self.source.drifting_columns()
-        # Add the unlisted uneven partitions of this stage. A partition's name shows its stage, and 1 is a dummy
-        # offset.
-        gone = sorted(self.uneven.difference(listed))
-        return [*listed, *(name for name in gone if current_stream_stage({name: 1}) == self.stage)]
+
+        # Add the uneven partitions of this stage that the source has deleted.
+        deleted = sorted(self.uneven.difference(listed))
+        return [*listed, *(name for name in deleted if _stage_of(name) == self.stage)]
 
     def names_in_stage(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
@@ -136,10 +136,7 @@ class Partitions:
         Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
         self.source.resume(positions_in_all_passes(positions, passes), event_ts_us)
-        stages = {
-            None if parsed is None else parsed[0]
-            for parsed in map(parse_stage_partition, positions)
-        }
+        stages = {_stage_of(name) for name in positions}
         if not stages:
             self.stage = None if self.staged is None else "history"
             return
@@ -172,8 +169,20 @@ class Partitions:
             )
 
 
+def _stage_of(partition: str) -> Stage | None:
+    """Return the stage that a partition's name shows, or None for a partition of a job without stages."""
+    parsed = parse_stage_partition(partition)
+    if parsed is None:
+        return None
+    stage, _, _ = parsed
+    return stage
+
+
 class PartitionOwnership:
     """The assignment of stream partitions to live workers. Any thread may read it.
+
+    The assignment loop calls rebalance(), and rollbacks and the switch to the live stream call revoke(). Both replace
+    `_owners` under `_lock` and never change it in place, so readers need no lock.
 
     store: Issues the fencing tokens.
     is_fit: Returns whether a worker may get partitions.
@@ -214,10 +223,9 @@ class PartitionOwnership:
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
 
-        # Offsets of deleted input files are *retired* to files in the store. These attributes hold the names of those
-        # files, the retired partitions without their pass suffixes, and their offsets.
+        # Offsets of deleted input files are *retired* to files in the store, which `_retired_files` names.
         self._retired_files: list[str] = []
-        self._retired: set[str] = set()
+        self._retired: set[str] = set()  # the retired partitions, without their pass suffixes
         self._retired_offsets: Positions = {}
         self.returned: set[str] = set()
         self.skips: Skips = {}
@@ -285,11 +293,14 @@ class PartitionOwnership:
         """
         waited_s = self._clock.monotonic_s() - self._began_s
         is_live = self._partitions.is_live and not self.is_in_history
-        self._parallelism.observe(*self._members.progress(), waited_s if is_live else None)
+        examples, event_ts_us = self._members.progress()
+        self._parallelism.observe(examples, event_ts_us, waited_s if is_live else None)
         if self._fleet.workers > 1 and self._parallelism.needs_rate:
             self._parallelism.estimate_rate(self._members.merged_state())
-        limit = self._parallelism.worker_limit(self._fleet.workers)
-        if not self._owners and len(self.live_workers()) < limit.workers and waited_s < _SETTLE_S:
+
+        # Before the first assignment, give the workers time to start.
+        wanted_workers = self._parallelism.worker_limit(self._fleet.workers).workers
+        if not self._owners and len(self.live_workers()) < wanted_workers and waited_s < _SETTLE_S:
             return []
 
         self._load_retired_offsets()
@@ -358,6 +369,7 @@ class PartitionOwnership:
         return {} if newest is None else newest.positions
 
     def _load_retired_offsets(self) -> None:
+        """Reload the retired offsets if the newest checkpoint refers to other files, and then list the partitions anew."""
         saved = self._saved_positions()
         files = retired_offset_files(saved)
         if files != self._retired_files:
@@ -392,6 +404,11 @@ class PartitionOwnership:
         *,
         is_fresh: bool,
     ) -> Assignment:
+        """Create a worker's assignment.
+
+        state: The merged offsets and metrics of all workers.
+        is_fresh: Whether the worker's process had no assignment, and no group of workers that take turns has changed.
+        """
         total = len(self._known_partitions) - len(self.returned)
         # A worker adds to the metrics in `state` only if it had no assignment and now gets all partitions. Otherwise it
         # counts from zero, because `state` may lack counts that the partitions' earlier owners have yet to report.
@@ -400,7 +417,15 @@ class PartitionOwnership:
             # Send only the state that the worker still needs, such as the popularity baseline's click counts.
             state = replace(state, metrics=state_kept_after_reset(state.metrics))
         retired = self._retired_offsets if partitions else {}
-        return Assignment(generation, partitions, self.skips, state, continues, total, retired)
+        return Assignment(
+            generation,
+            partitions,
+            self.skips,
+            state,
+            continues=continues,
+            partitions_in_job=total,
+            retired=retired,
+        )
 
     def _rebalance_partitions(
         self, live: dict[int, str], limit: int, *, takes_turns: bool
@@ -413,20 +438,14 @@ class PartitionOwnership:
             if live.get(worker) == owner.process
         }
 
-        # Prefer the workers that already have partitions.
-        active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
         ready = set(self._known_partitions) - self.returned
-        rotation = sorted(active) if takes_turns and ready and len(active) > 1 else []
-        wanted: dict[int, tuple[str, ...]] = dict.fromkeys(live, ())
-        if rotation:
-            wanted |= dict.fromkeys(rotation, tuple(sorted(ready)))
-        else:
-            wanted |= assign_partitions(ready, active, before)
+        wanted, rotation = _distribute(ready, live, before, limit, takes_turns=takes_turns)
 
         # Workers that take turns share one fencing token. If one joins or leaves, all of them need a new assignment.
-        earlier = self.taking_turns()
-        has_lost_member = not set(earlier).issubset(before)
-        regrouped = {*earlier, *rotation} if rotation != earlier or has_lost_member else set()
+        old_rotation = self.taking_turns()
+        has_lost_member = not set(old_rotation).issubset(before)
+        has_rotation_changed = rotation != old_rotation or has_lost_member
+        regrouped = {*old_rotation, *rotation} if has_rotation_changed else set()
 
         def needs_assignment(worker: int) -> bool:
             if before.get(worker) != wanted[worker] or worker in regrouped:
@@ -437,10 +456,11 @@ class PartitionOwnership:
             return owned_all and count < len(ready)
 
         changed = sorted(filter(needs_assignment, wanted))
-        if not changed and self._owners.keys() <= wanted.keys():
+        are_all_owners_live = self._owners.keys() <= wanted.keys()
+        if not changed and are_all_owners_live:
             return []
 
-        kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
+        owners = {worker: self._owners[worker] for worker in wanted if worker not in changed}
         if changed:
             generation = self._store.next_generation()
             state = self._members.merged_state()
@@ -455,9 +475,32 @@ class PartitionOwnership:
                     assignment = replace(
                         assignment, member=rotation.index(worker), members=len(rotation)
                     )
-                kept[worker] = _Owner(live[worker], assignment)
-        self._owners = kept
+                owners[worker] = _Owner(live[worker], assignment)
+        self._owners = owners
         return changed
+
+
+def _distribute(
+    partitions: set[str],
+    live: Collection[int],
+    before: Mapping[int, Sequence[str]],
+    limit: int,
+    *,
+    takes_turns: bool,
+) -> tuple[dict[int, tuple[str, ...]], list[int]]:
+    """Return the partitions of each live worker, and the workers that take turns, if any do.
+
+    At most `limit` workers get partitions, preferably those that had some `before`. The others get an empty tuple.
+    """
+    active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
+    rotation = sorted(active) if takes_turns and partitions and len(active) > 1 else []
+
+    wanted: dict[int, tuple[str, ...]] = dict.fromkeys(live, ())
+    if rotation:
+        wanted |= dict.fromkeys(rotation, tuple(sorted(partitions)))
+    else:
+        wanted |= assign_partitions(partitions, active, before)
+    return wanted, rotation
 
 
 def assign_partitions(
@@ -469,6 +512,8 @@ def assign_partitions(
     """
     if not workers:
         return {}
+
+    # Each worker starts with its earlier partitions. One that several workers shared goes to the first of them.
     known = set(partitions)
     taken = set[str]()
     kept: dict[int, list[str]] = {}
@@ -477,13 +522,14 @@ def assign_partitions(
         taken.update(owned)
         kept[worker] = owned
 
+    # Cut each worker down to its quota. The workers that already have the most partitions get the remainder.
     least, remainder = divmod(len(known), len(kept))
-    # The workers that already have the most partitions get the remainder.
     ranked = sorted(kept, key=lambda worker: (-len(kept[worker]), worker))
     quota = {worker: least + (rank < remainder) for rank, worker in enumerate(ranked)}
     for worker, owned in kept.items():
         del owned[quota[worker] :]
 
+    # Fill the quotas with the other partitions, in the order of their names.
     assigned = {partition for owned in kept.values() for partition in owned}
     unassigned = sorted(known - assigned, reverse=True)
     for worker in sorted(kept):

@@ -47,6 +47,14 @@ class WorkerLimit(NamedTuple):
     reason: str = ""
 
 
+class _SampleStart(NamedTuple):
+    """The point at which a sample of the event rate began. `event_ts_us` is 0 if the event time was unknown."""
+
+    examples: int
+    event_ts_us: int
+    live_s: float
+
+
 class Parallelism:
     """Computes how many of a job's workers may train at once.
 
@@ -62,12 +70,14 @@ class Parallelism:
         )
 
         self._examples = 0
+        # The count of examples from which `needs_rate` asks for an estimate.
         self._next_estimate = self._examples_per_worker / 4
-        # The count of examples, the event time and the monotonic time at which the current sample began.
-        self._sample_start = 0, 0, 0.0
+        self._sample_start = _SampleStart(examples=0, event_ts_us=0, live_s=0.0)
+        # Whether the workers kept up with a live stream during the last sample.
         self._keeps_up = False
+
         # Rates are in examples per second of event time. `_rate` decides the number of workers. It follows the mean
-        # rate, but ignores small decreases.
+        # rate, but ignores small decreases. Until the first sample it is infinite, and so limits nothing.
         self._sampled_rates: deque[float] = deque(maxlen=3)
         self._recent_examples = self._recent_s = 0.0
         self._rate = inf
@@ -78,21 +88,28 @@ class Parallelism:
         live_s: The current time on a monotonic clock if the stream is live, and otherwise None.
         """
         self._examples = examples
-        first, first_us, first_s = self._sample_start
-        added = examples - first
-        elapsed_s = (event_ts_us - first_us) / 1e6
+        start = self._sample_start
+        has_start_time = start.event_ts_us != 0
+        added = examples - start.examples
+        elapsed_s = (event_ts_us - start.event_ts_us) / 1e6
         # Let the current sample grow until it is long enough. Start a new one at once if its start has no event time,
         # or if a rollback has lowered the count.
-        if first_us and 0 <= added < _SAMPLE_BATCHES * self._batch:
+        if has_start_time and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
+        self._sample_start = _SampleStart(examples, event_ts_us, live_s or 0.0)
 
-        self._sample_start = examples, event_ts_us, live_s or 0.0
-        # Workers that catch up with a backlog pass through event time much faster than real time.
-        self._keeps_up = live_s is not None and (not first_us or elapsed_s < 2 * (live_s - first_s))
+        # Workers that catch up with a backlog pass through event time much faster than real time, so they count as
+        # keeping up only below twice that speed.
+        if live_s is None:
+            self._keeps_up = False
+        else:
+            real_s = live_s - start.live_s
+            self._keeps_up = not has_start_time or elapsed_s < 2 * real_s
+
         # If the event time has not advanced, the rate is very high, unless the job makes several passes. Then discard
         # the sample, because the latest event time stops advancing after the first pass.
         is_timed = elapsed_s > 0 or (elapsed_s == 0 and self._train.passes == 1)
-        if first_us and added > 0 and is_timed:
+        if has_start_time and added > 0 and is_timed:
             self._add_sample(added, elapsed_s)
 
     @property
@@ -105,6 +122,7 @@ class Parallelism:
         # Try again only after 25% more examples, because for a log without event times every attempt fails.
         self._next_estimate = 1.25 * self._examples
         metrics = restore_metrics(state, self._train.metrics)
+        # Each entry is the end of one window of the metrics, and its number of examples.
         counts = [(window.end_us, window.metrics.examples) for window in metrics.windows()]
         if not counts and metrics.retrieval is not None:
             counts = [
@@ -112,7 +130,8 @@ class Parallelism:
                 for window in metrics.retrieval.windows()
             ]
 
-        # Skip the first and the last interval of the metrics, because they are incomplete.
+        # Add up the windows from the newest backward, each measured from the end of the one before it. The first and
+        # the last window are left out, because they are incomplete.
         examples = 0
         elapsed_s = 0.0
         for (begin_us, _), (end_us, count) in reversed(list(pairwise(counts[:-1]))):
@@ -123,14 +142,17 @@ class Parallelism:
             self._add_sample(examples, elapsed_s)
 
     def _add_sample(self, examples: int, elapsed_s: float) -> None:
+        """Update `_rate` with a sample of `examples` that span `elapsed_s` of event time."""
+        # Give the sample the duration that it would have at the median of the latest rates, which discards an outlier.
         self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
-        elapsed_s = examples / median_low(self._sampled_rates)  # the median discards an outlier
+        duration_s = examples / median_low(self._sampled_rates)
 
         # The mean rate is the ratio of two sums that decay exponentially in event time.
-        kept = exp(-elapsed_s / _MEAN_OVER_S)
+        kept = exp(-duration_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
-        self._recent_s = kept * self._recent_s + elapsed_s
+        self._recent_s = kept * self._recent_s + duration_s
         mean = self._recent_examples / self._recent_s
+        # Keep the previous rate as long as it lies between the mean and _TOLERANCE times the mean.
         self._rate = min(max(self._rate, mean), _TOLERANCE * mean)
 
     def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
@@ -145,8 +167,9 @@ class Parallelism:
         limits.append(self._limit_by_lag(workers, takes_turns=takes_turns))
         if self._examples < workers * self._examples_per_worker:
             active = _floor_power_of_two(self._examples / self._examples_per_worker)
-            due = min(2 * active, workers) * self._examples_per_worker
-            reason = f"the model is young; more workers start at {due:,} examples"
+            next_workers = min(2 * active, workers)
+            needed_examples = next_workers * self._examples_per_worker
+            reason = f"the model is young; more workers start at {needed_examples:,} examples"
             limits.append(WorkerLimit(active, reason))
         return min(limits, key=lambda limit: limit.workers)
 
@@ -154,31 +177,32 @@ class Parallelism:
         """Limit the workers so that the lag, (workers - 1) * batch / rate, stays within its limit."""
         train = self._train
         batch = self._batch
-        lag_s = _LAG_S
+        max_lag_s = _LAG_S
         cause = "the stream is sparse"
         remedy = ""
         if train.max_drift_s is not None:
-            lag_s = train.max_drift_s
+            max_lag_s = train.max_drift_s
             remedy = "with a higher train.max_drift, "
         elif self._keeps_up:
-            lag_s = _LIVE_LAG_S
+            max_lag_s = _LIVE_LAG_S
             cause = "the live stream has little traffic"
         elif takes_turns and (train.needs_user_order or train.counts_transitions):
-            lag_s = _TRANSITIONS_LAG_S
+            max_lag_s = _TRANSITIONS_LAG_S
             remedy = "sooner if the log is split by user, "
         elif train.needs_user_order:
-            lag_s = _RECOMMENDER_LAG_S
+            max_lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
             # A recommender's batches grow if the event rate is high. A second worker also needs a high event rate, so
             # assume that the batches have reached their largest size by then.
             batch = train.batch_size << train.growth.most_doublings
 
-        if (workers - 1) * batch <= lag_s * self._rate:
+        if (workers - 1) * batch <= max_lag_s * self._rate:
             return WorkerLimit(workers)
-        active = _floor_power_of_two(1 + lag_s * self._rate / batch)
+        active = _floor_power_of_two(1 + max_lag_s * self._rate / batch)
         # Solve the same inequality for the rate at which the number of workers next increases.
-        due = ceil((min(2 * active, workers) - 1) * batch / lag_s)
-        need = f"{due:,} examples per second of event time"
+        next_workers = min(2 * active, workers)
+        needed_rate = ceil((next_workers - 1) * batch / max_lag_s)
+        need = f"{needed_rate:,} examples per second of event time"
         return WorkerLimit(active, f"{cause}; more workers start at {need}, {remedy}{_OVERRIDE}")
 
 

@@ -61,21 +61,22 @@ class Sharing:
         is_live = source.is_live
         # The number of workers that could read separate partitions at once. If it is not the bottleneck, taking turns
         # gains nothing.
-        parallel = len(names) if is_live or self._are_parallel(source, names) else 1
-        if parallel > limit.workers or parallel >= workers:
+        separate_readers = len(names) if is_live or self._are_parallel(source, names) else 1
+        if separate_readers > limit.workers or separate_readers >= workers:
             return limit, False
 
-        obstacle = "add partitions to the live stream" if is_live else self._obstacle()
+        obstacle = "add partitions to the live stream" if is_live else self._obstacle_to_turns()
         if obstacle:
-            remark = "" if parallel == len(names) else ", which must be read together"
+            remark = "" if separate_readers == len(names) else ", which must be read together"
             reason = f"the stream has {len(names)} partition(s){remark}; {obstacle}"
-            return WorkerLimit(parallel, reason), False
+            return WorkerLimit(separate_readers, reason), False
 
         in_turns = parallelism.worker_limit(workers, takes_turns=True)
-        takes_turns = in_turns.workers > parallel
-        return in_turns._replace(workers=max(in_turns.workers, parallel)), takes_turns
+        if in_turns.workers > separate_readers:
+            return in_turns, True
+        return WorkerLimit(separate_readers, in_turns.reason), False
 
-    def _obstacle(self) -> str | None:
+    def _obstacle_to_turns(self) -> str | None:
         """Return why the workers cannot take turns, and what to change, or None if they can."""
         train = self._train
         advice = "needs one file per worker, so split the log by user"
@@ -90,7 +91,11 @@ class Sharing:
         return None
 
     def _are_parallel(self, source: Source, names: Sequence[str]) -> bool:
-        """Return whether enough partitions overlap in time for separate workers to read them at once."""
+        """Return whether enough partitions overlap in time for separate workers to read them at once.
+
+        For example, the files of a log that is split by user overlap, and the files of consecutive days do not.
+        """
+        # Without event times, any partitions can be read at once, unless a shuffle mixes the records of several files.
         if not isinstance(self._event_time, EventTimeSpec):
             orders = (FilePart.from_name(name).order for name in names)
             return not any(order and order.mixes_files for order in orders)
@@ -101,10 +106,10 @@ class Sharing:
             return True
 
         # If workers cannot take turns, False would leave only one worker. So return True if any partitions overlap.
-        if self._obstacle():
+        if self._obstacle_to_turns():
             return any(second.begin_us < first.end_us for first, second in pairwise(periods))
 
-        # Otherwise, most partitions must overlap with the median period.
+        # Otherwise, more than half of the sampled periods must overlap with the median period.
         begin_us = median_high(period.begin_us for period in periods)
         end_us = median_low(period.end_us for period in periods)
         overlapping = sum(
@@ -118,7 +123,7 @@ class Sharing:
         """Return the first periods of evenly spaced partitions, in the order of their names."""
         steps = _SAMPLED_PARTITIONS - 1
         sample = {names[(len(names) - 1) * step // steps] for step in range(_SAMPLED_PARTITIONS)}
-        if self._obstacle():
+        if self._obstacle_to_turns():
             sample.add(names[1])  # so that two neighbors are compared
 
         periods = []
@@ -137,5 +142,7 @@ def _first_period(source: Source, name: str, spec: EventTimeSpec) -> _Period | N
         close_stream(chunks)
         times = [] if chunk is None else parsable_event_times(chunk, spec, chunk.span.end)
         if times:
-            return _Period(min(times), max(*times, min(times) + 1))
+            # A period lasts at least 1 us, so that two chunks with one and the same event time overlap.
+            begin_us = min(times)
+            return _Period(begin_us, max(*times, begin_us + 1))
     return None

@@ -54,19 +54,20 @@ def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skip
     target = replace(target, positions=load_retired_offsets(store.location, target.positions))
 
     # The guard also skips records of files that have been deleted since.
-    read = (
-        load_retired_offsets(store.location, store.require_checkpoint().positions) if skips else {}
-    )
+    offsets_now = {}
+    if skips:
+        offsets_now = load_retired_offsets(store.location, store.require_checkpoint().positions)
     resolved = []
     for name, ranges in skips.items():
-        partition = name if name in read or name == EVENT_TIME else _find_partition(name, known)
+        is_exact_name = name in offsets_now or name == EVENT_TIME
+        partition = name if is_exact_name else _find_partition(name, known)
         resolved.append({partition: ranges})
     skips = union_ranges(*resolved)
 
-    learned = _trained_ranges(target, skips, passes)
-    if learned:
+    trained = _trained_ranges(target, skips, passes)
+    if trained:
         before = _last_epoch_before_skips(store, skips, passes)
-        parts = summarize_reasons(_describe_ranges(target, name, learned) for name in learned)
+        parts = summarize_reasons(_describe_ranges(target, name, trained) for name in trained)
         advice = (
             "no retained checkpoint precedes those records"
             if before is None
@@ -82,8 +83,9 @@ def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skip
 def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
     """Return the ranges to skip after a rollback to `good` that drops all records up to `present`.
 
-    They start at the shard that is furthest, and include the ranges that `present` skips beyond that. Raises
-    SpecError if `good` has trained on one of those ranges, because that would undo an operator's rollback.
+    In each partition, they start at the highest offset of any shard in `good`, and end at the offset of `present`.
+    They also include the ranges that `present` skips beyond that start. Raises SpecError if `good` has trained on
+    a range that `present` skips, because returning to it would undo an operator's rollback.
     """
     good = replace(good, positions=load_retired_offsets(store.location, good.positions))
     if _trained_ranges(good, present.skips, passes=1):
@@ -92,13 +94,17 @@ def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest)
             "operator's rollback removed; check the model, and then run ps-admin resume publishing"
         )
 
+    # Take everything that `present` has read or skips, in the partitions for which it has an offset.
     ends = load_retired_offsets(store.location, present.positions)
-    read = union_ranges({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
-    names = [name for name in read if name in ends or name == EVENT_TIME]
-    return subtract_ranges(
-        {name: read[name] for name in names},
-        {name: ((0, _max_position(good, name)),) for name in names},
-    )
+    read: Skips = {name: ((0, end),) for name, end in ends.items() if end}
+    read_or_skipped = {
+        name: ranges
+        for name, ranges in union_ranges(read, present.skips).items()
+        if name in ends or name == EVENT_TIME
+    }
+
+    passed_by_good: Skips = {name: ((0, _max_position(good, name)),) for name in read_or_skipped}
+    return subtract_ranges(read_or_skipped, passed_by_good)
 
 
 def _find_partition(name: str, known: Sequence[str]) -> str:
@@ -106,34 +112,35 @@ def _find_partition(name: str, known: Sequence[str]) -> str:
     if name in known:
         return name
 
-    of_file = [
+    matches = [
         partition
         for partition, title in display_names(known).items()
         if name in (title, display_name(partition))
     ]
-    if len(of_file) == 1 and FilePart.from_name(strip_pass_suffix(of_file[0])).order is not None:
+    if len(matches) == 1 and FilePart.from_name(strip_pass_suffix(matches[0])).order is not None:
         raise SpecError(
             f"cannot skip records by their numbers in {name}, because it is shuffled; to skip positions "
-            f"of the shuffled order, name the partition {of_file[0]}"
+            f"of the shuffled order, name the partition {matches[0]}"
         )
-    if len(of_file) == 1:
-        return of_file[0]
+    if len(matches) == 1:
+        return matches[0]
     raise SpecError(
-        f"cannot skip records: the stream has {'several partitions' if of_file else 'no partition'} "
-        f"{name!r}; choose from {_format_names(of_file or known)}"
+        f"cannot skip records: the stream has {'several partitions' if matches else 'no partition'} "
+        f"{name!r}; choose from {_format_names(matches or known)}"
     )
 
 
 def _trained_ranges(manifest: Manifest, skips: Skips, passes: int) -> Skips:
     """Return the parts of these ranges that any shard of the checkpoint trained on, in any pass."""
     # Clip the ranges to the part that the checkpoint has passed, and then remove the ranges that it skipped.
-    behind = {
+    # Clipping reverses a range that lies wholly ahead, and subtract_ranges() drops such ranges.
+    passed = {
         partition: tuple(
             (begin, min(end, _max_position(manifest, partition))) for begin, end in ranges
         )
         for partition, ranges in _skips_in_all_passes(skips, passes).items()
     }
-    return subtract_ranges(behind, _skips_in_all_passes(manifest.skips, passes))
+    return subtract_ranges(passed, _skips_in_all_passes(manifest.skips, passes))
 
 
 def _last_epoch_before_skips(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
@@ -143,6 +150,7 @@ def _last_epoch_before_skips(store: CheckpointStore, skips: Skips, passes: int) 
 
     @cache
     def read_retired_offsets(file: str) -> Positions:
+        # Offsets that consist only of the file's sum expand to just the offsets in that file.
         return load_retired_offsets(store.location, {file: 0})
 
     for manifest in reversed(manifests):
@@ -168,10 +176,10 @@ def _skips_in_all_passes(skips: Skips, passes: int) -> Skips:
     return union_ranges(*(skipped_ranges_in_pass(skips, number) for number in range(passes)))
 
 
-def _describe_ranges(manifest: Manifest, partition: str, learned: Skips) -> str:
+def _describe_ranges(manifest: Manifest, partition: str, trained: Skips) -> str:
     if partition == EVENT_TIME:
         return f"it has reached the event time {format_timestamp(manifest.event_ts_us)} UTC"
-    ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in learned[partition])
+    ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in trained[partition])
     return (
         f"{ranges} of {display_name(partition)}, where the checkpoint is at "
         f"{_max_position(manifest, partition):,}"

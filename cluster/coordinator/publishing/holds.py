@@ -8,7 +8,7 @@ record lists the pauses, the hold and these checkpoints for the next coordinator
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -22,7 +22,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import HeldModels
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
@@ -53,6 +53,7 @@ class HoldManager:
         self._job = job
         self._models = models
         self._checkpoints = checkpoints
+        # `_lock` guards changes of the state in memory. `_save_lock` lets one thread at a time write to the stores.
         self._lock = threading.Lock()
         self._save_lock = threading.Lock()
         # Counts the changes of the state, so that a slow save can tell that it is out of date.
@@ -108,16 +109,18 @@ class HoldManager:
     def pause(self) -> None:
         """Stop publishing, and make replicas serve a checkpoint of the present or the guard's checkpoint."""
         job = self._job
-        if self._update_publishing(is_paused=True):
+        was_publishing = self._update_pause(is_paused=True)
+        if was_publishing:
             pin = partial(self._pin_current_model, job.publishing.since_us, job.clock.monotonic_s())
-            self.save(wait_s=0.0)  # the checkpoint may take long
-            self.save(pin)
+            # Save the pause at once, because its checkpoint may take long. Save again when that is pinned.
+            self.save(wait_s=0.0)
+            self.save(first=pin)
         else:
             self.save()
 
     def resume(self) -> None:
         """End the operator's pause. A hold of the guard remains."""
-        self._update_publishing(is_paused=False)
+        self._update_pause(is_paused=False)
         self.save()
 
     def set_training_paused(self, *, is_paused: bool) -> None:
@@ -128,7 +131,8 @@ class HoldManager:
 
     def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
         """Begin, change or end the guard's hold. Until the coordinator starts, `saves` must be False."""
-        self._update_publishing(is_paused=None, hold=hold)
+        with self._changing_publishing():
+            self._job.publishing.hold = hold
         if saves:
             self.save()
 
@@ -166,28 +170,36 @@ class HoldManager:
                 self._job.barrier.release_pause()
             self.is_training_paused = is_paused
 
-    def _update_publishing(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
-        """Set `is_paused`, or else the hold. Return whether publishing was on."""
+    def _update_pause(self, *, is_paused: bool) -> bool:
+        """Begin or end the operator's pause of publishing. Return whether publishing was enabled before."""
+        with self._changing_publishing() as was_enabled:
+            self._job.publishing.is_paused = is_paused
+        return was_enabled
+
+    @contextmanager
+    def _changing_publishing(self) -> Iterator[bool]:
+        """Hold the lock while the caller changes the pause or the hold, and then adjust the rest of the state.
+
+        Yields whether publishing was enabled before the change.
+        """
         state = self._job.publishing
         with self._lock:
             self._changes += 1
-            was_on = state.is_enabled
+            was_enabled = state.is_enabled
             # Keep serving the same checkpoint if the hold that chose it ends during a pause.
             state.pinned = state.checkpoint
-            if is_paused is None:
-                state.hold = hold
-            else:
-                state.is_paused = is_paused
-            # Unless publishing stays suspended, no checkpoint of the earlier state applies any longer.
-            if was_on or state.is_enabled:
+            yield was_enabled
+
+            stays_suspended = not was_enabled and not state.is_enabled
+            if not stays_suspended:  # no checkpoint of the earlier state applies any longer
                 state.since_us = self._job.clock.now_us()
                 state.pinned = None
                 state.others = {}
                 self._reported = set()
         self._job.fleet.request_heartbeat()
-        return was_on
 
     def _pin_current_model(self, since_us: int, began_s: float) -> None:
+        """Commit a checkpoint for the pause that began at wall time `since_us` and monotonic time `began_s`, and pin it."""
         job = self._job
         state = self._job.publishing
         with self._checkpoints.block_checkpoints():
@@ -224,13 +236,14 @@ class HoldManager:
         followed = [model for model in models if model and not model.shares_replica]
         self._stores |= {model.store for model in followed}
 
-        cursor = state.checkpoint
+        # The job's own checkpoint needs no snapshot from here if only a hold uses it, because the guard has its own.
+        own_checkpoint = state.checkpoint
         hold = state.hold
-        if not state.is_paused and hold is not None and hold.checkpoint == cursor:
-            cursor = None  # the guard has its own snapshot
+        if not state.is_paused and hold is not None and hold.checkpoint == own_checkpoint:
+            own_checkpoint = None
 
         # A failed pin does not keep the record or the other pins from being tried.
-        is_saved = self._try_step(self._pin_own_checkpoint, cursor)
+        is_saved = self._try_step(self._pin_own_checkpoint, own_checkpoint)
         is_saved &= self._try_step(self._write_hold_record)
         if followed and not state.is_enabled:
             for model in followed:
@@ -240,7 +253,7 @@ class HoldManager:
             return False
 
         # The store of a model that cannot be read yet may need a change too.
-        return self._delete_unneeded_snapshots(followed, cursor) and not self._models.faults
+        return self._delete_unneeded_snapshots(followed, own_checkpoint) and not self._models.faults
 
     def _delete_unneeded_snapshots(
         self, followed: list[FollowedModel], own_checkpoint: Cursor | None
@@ -253,7 +266,8 @@ class HoldManager:
         if are_others_clean:
             self._stores = set(pinned)
 
-        return self._try_step(self._delete_snapshots, None, own_checkpoint) and are_others_clean
+        delete_in_own_store = partial(self._delete_snapshots, url=None, kept=own_checkpoint)
+        return self._try_step(delete_in_own_store) and are_others_clean
 
     def _write_hold_record(self) -> None:
         state = self._job.publishing
@@ -285,7 +299,9 @@ class HoldManager:
         if not usable:
             raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
 
-        # The checkpoints are ordered from oldest to newest.
+        # `usable` is ordered from oldest to newest. The next steps narrow it down, and its last entry is chosen.
+        # At first, take the checkpoints from before publishing stopped, or else all. Once one is pinned, take that
+        # and older ones, or else the oldest.
         if pinned is None:
             older = [checkpoint for checkpoint in usable if checkpoint.created_us <= state.since_us]
             usable = older or usable
@@ -294,6 +310,7 @@ class HoldManager:
             older = [checkpoint for checkpoint in usable if age_sort_key(checkpoint.at) <= limit]
             usable = older or usable[:1]
 
+        # During a hold, the checkpoint must not have trained beyond the event time of the job's last good one.
         if hold is not None and hold.checkpoint is not None:
             good = self._store.manifest_at(hold.checkpoint.epoch)
             older = [
@@ -329,13 +346,13 @@ class HoldManager:
         location = self._store.location if url is None else open_location(url)
         for snapshot in list(CheckpointCatalog(location).snapshots()):
             cursor = snapshot.manifest.at
-            if cursor != kept and snapshot.name == serving_snapshot_name(
-                self._job.plan.name, cursor
-            ):
+            is_of_this_job = snapshot.name == serving_snapshot_name(self._job.plan.name, cursor)
+            if is_of_this_job and cursor != kept:
                 self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 
     def _is_servable(self, cursor: Cursor) -> bool:
+        """Return whether a checkpoint is readable and has the job's current model. Raises StoreUnavailableError."""
         try:
             return self._store.manifest_at(cursor.epoch).model == self._job.layout.specs[0].model
         except StoreUnavailableError:
@@ -344,6 +361,7 @@ class HoldManager:
             return False
 
     def _try_step(self, step: Callable[..., None], *arguments: object) -> bool:
+        """Run one step of saving, and return whether it succeeded. Each type of error is logged once."""
         lifecycle = self._job.lifecycle
         if lifecycle.stopped.is_set():
             return False

@@ -45,7 +45,11 @@ class ServedModelSet:
     """The set of models that the replicas should serve. Changes are saved before they are sent. Thread-safe.
 
     record: The desired models. Version 0 means that the job has only ever served its own model.
+    faults: The reason why each unreadable model cannot be served, by name.
     trainers: Monitors the jobs that train the other models.
+
+    `_lock` serializes the writes to the store. Writers replace `record`, `faults` and `_followed` instead of changing
+    them in place, so readers need no lock.
     """
 
     def __init__(self, job: CoordinatorContext) -> None:
@@ -53,7 +57,8 @@ class ServedModelSet:
         self._lock = threading.Lock()
         self._followed: dict[str, FollowedModel] = {}
         self._desired_models: ServedModels | None = None
-        # `record` lacks the stored models if this run cannot serve them.
+        # `_stored_record` is the store's record, which also has the pauses and the hold. `record` stays empty if
+        # this run cannot serve the stored models.
         self.record = self._stored_record = ServingRecord()
         self._is_save_uncertain = False
         self.faults: dict[str, str] = {}

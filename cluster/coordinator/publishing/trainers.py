@@ -28,12 +28,12 @@ _UNANSWERED_S = 10.0
 REPLACED_WITHIN_S = 30.0
 # The grace period after two missed renewals.
 _LATE_S = 2.0
-# The assumed renewal interval until two renewals were seen: a quarter of the lease (as in the first release)
-# plus the pause between two checks.
+# A job is assumed to renew its lease at least every lease / _RENEWALS_PER_LEASE + _PAUSE_S seconds. That is the
+# interval of the first release, plus the pause between two of its checks. A shorter interval applies once it is measured.
 _RENEWALS_PER_LEASE = 4
 _PAUSE_S = 5.0
-# A quicker renewal was not periodic: the holder was updating the record.
-_LEAST_S = 4.0
+# Renewals that are closer together than this are not periodic: the holder was updating the record.
+_SHORTEST_INTERVAL_S = 4.0
 
 
 class TrainerLeaseMonitor:
@@ -48,6 +48,7 @@ class TrainerLeaseMonitor:
         self._location = location
         self._clock = clock
         self._newest: LeaseRecord | None = None
+        # The time of the last renewal on this process's monotonic clock, and the measured interval between renewals.
         self._last_renewal_s = 0.0
         self._every_s: float | None = None
 
@@ -73,6 +74,7 @@ class TrainerLeaseMonitor:
         )
 
     def _observe_lease(self, record: LeaseRecord) -> None:
+        """Record a lease record that differs from the previous one, which shows a renewal or a new holder."""
         before = self._newest
         self._newest = record
         self._last_renewal_s = self._clock.monotonic_s()
@@ -85,7 +87,7 @@ class TrainerLeaseMonitor:
             self._every_s = None
         else:
             every_s = (record.renewed_us - before.renewed_us) / 1e6  # both on the holder's clock
-            if every_s >= _LEAST_S:
+            if every_s >= _SHORTEST_INTERVAL_S:
                 self._every_s = every_s
 
     def _trainer_state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
@@ -112,6 +114,7 @@ class TrainerMonitors:
         self._clock = clock
         self._stopped = stopped
         self._lock = threading.Lock()
+        # The key is a model's name and the version that added it, so a model that is added again gets a new thread.
         self._watches: dict[tuple[str, int], _MonitorThread] = {}
 
     def monitor(self, models: Iterable[FollowedModel]) -> None:

@@ -36,14 +36,15 @@ class WithdrawalList:
         self._job = job
         self._lock = threading.Lock()
         self.current = Withdrawals()
-        self._batch: list[Any] = []  # pairs of keys and their times
+        # The changes that wait for the next save. Each is a pair of int64 arrays: its keys, and their times.
+        self._batch: list[Any] = []
         # The number of writes that have failed since the last success. Each may still have taken effect.
         self._failed_writes = 0
 
     def load(self) -> None:
         """Read the stored withdrawals. Raises StoreError."""
         self.current = self._job.store.read_withdrawals()
-        # The previous coordinator may have a write in flight.
+        # The previous coordinator may have a write in flight. Count that as failed, so that its version is skipped.
         self._failed_writes = int(self.current.version > 0)
 
     def change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
@@ -67,7 +68,9 @@ class WithdrawalList:
             job.members.wait_for(is_served, _REPLICAS_S)
 
     def _add_to_batch(self, changes: Sequence[WithdrawalChange]) -> None:
+        """Queue changes that passed _can_wait(). The first entry of a batch starts a thread that saves it."""
         had_batch = bool(self._batch)
+        # A change that only reverses withdrawals has no effect here, because none of its items is withdrawn.
         self._batch += [
             (change.keys, change.times_us) for change in changes if not change.only_reverses
         ]
@@ -79,7 +82,7 @@ class WithdrawalList:
         if self._batch:
             # Merge the batch into one change. None of its items is withdrawn, as _can_wait() has checked.
             keys, times_us = np.hstack(self._batch)
-            changes = [WithdrawalChange(keys, False, times_us), *changes]
+            changes = [WithdrawalChange(keys, is_withdrawn=False, times_us=times_us), *changes]
         changed = self.current.apply(changes)
 
         if changed is not self.current or self._failed_writes:
@@ -93,12 +96,15 @@ class WithdrawalList:
         return changed
 
     def _can_wait(self, change: WithdrawalChange) -> bool:
-        """Return whether a change may join a batch, because it only updates the times of listed items."""
+        """Return whether a change may join a batch, because it neither begins nor ends a withdrawal."""
         if self._failed_writes or len(self.current.keys) < _LONG_LIST:
             return False
-        is_update = change.only_reverses or isinstance(change.times_us, np.ndarray)
-        # No item may be withdrawn, either now (the first result of look_up()) or by the change.
-        return is_update and not np.any(self.current.look_up(change.keys)[0] | change.is_withdrawn)
+        # The batch needs a time for each key, unless the change is dropped from it.
+        can_be_batched = change.only_reverses or isinstance(change.times_us, np.ndarray)
+        if not can_be_batched:
+            return False
+        is_withdrawn_now, _ = self.current.look_up(change.keys)
+        return not np.any(is_withdrawn_now | change.is_withdrawn)
 
     def _save_batch(self, batch: object) -> None:
         """Retry until this batch is saved. Every successful save replaces `_batch` with a new list."""

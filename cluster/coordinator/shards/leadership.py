@@ -63,11 +63,14 @@ class LeaderElector:
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
+        # `_changed` guards the start and end of elections, and the three counters. While a shard's election runs,
+        # only its thread writes that shard's entries in `_restores`, `sources` and `errors`.
         self._changed = threading.Condition()
-        self._elections: dict[int, bool] = {}  # may_keep of each running election
-        self._busy_count = 0  # election attempts in flight
+        # The `may_keep` of each running election, by shard. It only ever changes from True to False.
+        self._elections: dict[int, bool] = {}
         self._restores: dict[int, _Restores] = {}
-        self._suspend_count = 0
+        self._busy_count = 0  # election attempts in flight
+        self._suspend_count = 0  # callers within suspend_elections()
         self._changes = 0  # calls of retry_elections()
 
         # By shard: where its leader got its state ("store" or "standby"), and why it has no leader.
@@ -100,6 +103,7 @@ class LeaderElector:
 
         def remaining_s() -> float:
             nonlocal deadline_s
+            # Once the deadline has passed, the first restore that has made progress within `timeout_s` extends it.
             for instance, attempts in list(self._restores.values()):
                 if now_s() >= deadline_s and attempts <= _MOST_RESTORES:
                     deadline_s = time_until_stall_s(instance.port, "load", timeout_s) + now_s()
@@ -344,8 +348,8 @@ class LeaderElector:
         self.errors[shard] = message
 
 
-def _step_down(led: ShardLeader, term: int) -> None:
+def _step_down(leader: ShardLeader, term: int) -> None:
     try:
-        led.instance.port.step_down(term)
+        leader.instance.port.step_down(term)
     except ShardUnavailableError:
         return  # its further updates are discarded, and the new leader trains them again

@@ -31,6 +31,8 @@ class _Level(Enum):
 
 
 class _Sample(NamedTuple):
+    """A shard's memory use at a monotonic time, as a share of its limit."""
+
     time_s: float
     fill: float
 
@@ -40,7 +42,9 @@ class MemoryForecast:
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
+        # By shard, the starts of the previous window, if there is one, and of the current window.
         self._samples: dict[int, list[_Sample]] = {}
+        # The time from which a warning may be repeated, by shard and level.
         self._due_s: dict[tuple[int, _Level | None], float] = {}
 
     def observe(self, status: ShardStatus, now_s: float) -> ShardStatus:

@@ -32,21 +32,24 @@ class Standbys:
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._lock = threading.Lock()
+        # By instance name: the last assignment that it has accepted, and the instances that are being told one now.
         self._assigned_leaders: dict[str, _Assignment] = {}
         self._in_flight: set[str] = set()
 
     def reconcile(self, statuses: Mapping[str, ShardServerStatus]) -> None:
         """Tell each standby to follow its shard's current leader. Does not block."""
         job = self._job
-        for shard, led in job.leaders.by_shard().items():
+        for shard, shard_leader in job.leaders.by_shard().items():
             for instance in job.fleet.instances(shard):
                 status = statuses.get(instance.name)
-                if status is None or instance.name == led.instance.name:
+                if status is None or instance.name == shard_leader.instance.name:
                     continue
                 if instance.process != status.process:
                     continue  # the status came from another process of this instance
 
-                assignment = _Assignment(status.process, led.leader.address, led.leader.generation)
+                assignment = _Assignment(
+                    status.process, shard_leader.leader.address, shard_leader.leader.generation
+                )
                 with self._lock:
                     is_following = (
                         self._assigned_leaders.get(instance.name) == assignment
@@ -55,23 +58,31 @@ class Standbys:
                     if is_following or instance.name in self._in_flight:
                         continue
                     self._in_flight.add(instance.name)
-                job.fanout.submit(partial(self._send_follow, shard, instance, led, assignment))
+                job.fanout.submit(
+                    partial(self._send_follow, shard, instance, shard_leader, assignment)
+                )
 
     def _send_follow(
-        self, shard: int, instance: ShardInstance, led: ShardLeader, assignment: _Assignment
+        self,
+        shard: int,
+        instance: ShardInstance,
+        shard_leader: ShardLeader,
+        assignment: _Assignment,
     ) -> None:
         job = self._job
         try:
             # This instance may have become the leader in the meantime.
-            if shard < job.shard_count and job.leaders.leader_of(shard) is led:
+            if shard < job.shard_count and job.leaders.leader_of(shard) is shard_leader:
                 latest = job.store.latest_manifest()
                 manifest = None if latest is None else without_worker_state(latest)
                 spec = job.layout.specs[shard]
-                instance.port.follow(job.term, spec, job.shard_count, manifest, led.leader.address)
+                instance.port.follow(
+                    job.term, spec, job.shard_count, manifest, shard_leader.leader.address
+                )
                 with self._lock:
                     self._assigned_leaders[instance.name] = assignment
         except PsError as error:
-            # The next review retries.
+            # The next reconcile() retries.
             job.lifecycle.stop_if_replaced(error)
         finally:
             with self._lock:

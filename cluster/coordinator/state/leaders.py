@@ -58,7 +58,9 @@ class LeaderRegistry:
 
     def __init__(self, term: int, shards: int) -> None:
         self._changed = threading.Condition()
+        # Every change replaces this tuple, so readers need no lock.
         self._leaders: tuple[ShardLeader | None, ...] = (None,) * shards
+        # Versions are ordered by the coordinator's term, and then by its count of changes.
         self._version = (term, 1)
 
     @property

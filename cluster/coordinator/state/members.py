@@ -40,12 +40,13 @@ class _MergeInputs:
     """The inputs from which the offsets and metrics of all workers are combined.
 
     carried: The totals from the checkpoint and from partition assignments that have ended.
-    since: The oldest assignment number that counts. Older ones were rolled back or are already in `carried`.
+    since: The generation of the oldest assignment that counts. Older ones were rolled back or are already in `carried`.
     prior_examples: The examples in the job's total that the shards' own count does not include.
     counted: The highest offset of each partition up to which workers have reported metrics.
     last: Each worker's latest heartbeat.
-    polled_s: When the latest poll of the shards began. Their count and the workers' must reach `expected` by `due_s`.
-    corrected: The true count of examples, while that of the workers is wrong.
+    polled_s: When the latest poll of the shards began.
+    expected, due_s: Both the shards' and the workers' count of examples must reach `expected` by the time `due_s`.
+    corrected: The true count of examples while that of the workers is wrong, and otherwise None.
     """
 
     carried: WorkerState | None = None
@@ -73,7 +74,12 @@ _REPORT_S = 3.0
 
 
 class Members:
-    """A thread-safe registry of heartbeats, which also combines the workers' offsets and metrics."""
+    """A thread-safe registry of heartbeats, which also combines the workers' offsets and metrics.
+
+    A worker reports running totals for its current assignment. The job's totals are the latest of those from each
+    worker, plus the carried totals of earlier assignments. `_changed` guards the state, and wakes waiters at every
+    heartbeat.
+    """
 
     def __init__(self, clock: Clock, workers: float = inf, replicas: float = inf) -> None:
         self._worker_count = workers
@@ -95,10 +101,19 @@ class Members:
         """Reset the workers' combined metrics to `carried`, and ignore assignments older than `since`."""
         prior = 0 if carried is None else carried.prior_examples or 0
         with self._changed:
-            self._counting = _MergeInputs(carried, since, prior, self._clock.monotonic_s())
+            self._counting = _MergeInputs(
+                carried, since, prior_examples=prior, polled_s=self._clock.monotonic_s()
+            )
 
     def record_applied(self, examples: int, polled_s: float, *, is_paused: bool = False) -> None:
-        """Check the workers' count against a poll of the shards (docs/design/control-plane.md#count-of-examples)."""
+        """Check the workers' count against a poll of the shards (docs/design/control-plane.md#count-of-examples).
+
+        Counts that a worker has not yet reported die with it, so the shards' count is the true one.
+
+        examples: The number of examples that the shards have applied.
+        polled_s: When the poll began. A poll from before the previous one or the last reset() is ignored.
+        is_paused: Whether the workers were paused, in which case the counts must be equal.
+        """
         with self._changed:
             counting = self._counting
             if polled_s < counting.polled_s:
@@ -114,7 +129,7 @@ class Members:
                 must_match |= min(reported, applied) < counting.expected
                 counting.expected = max(reported, applied)
                 counting.due_s = polled_s + _REPORT_S
-            # The shards' count is the true one. It overrides that of the workers until both agree again.
+            # The shards' count overrides that of the workers until both agree again.
             counting.corrected = applied if must_match and reported != applied else None
 
     def resize(self, workers: int, replicas: int) -> None:
@@ -139,8 +154,11 @@ class Members:
             self._changed.notify_all()
 
     def last_heartbeat(self, number: int) -> WorkerHeartbeat | None:
-        beat = self._workers.get(number)
-        return None if beat is None else beat[0]
+        entry = self._workers.get(number)
+        if entry is None:
+            return None
+        heartbeat, _ = entry
+        return heartbeat
 
     def recent_heartbeats(self, seconds: float) -> dict[int, WorkerHeartbeat]:
         """Return the latest heartbeat of each worker that has sent one in the last `seconds`."""
@@ -183,10 +201,12 @@ class Members:
                 states = counting.states()
                 cached = counting.merged
 
+            # Merge again only if a worker has reported a new state.
             if cached is not None and not cached.is_merged_from(states):
                 cached = None
             state = merge_states(states) if cached is None else cached.state
 
+            # Set the count of examples in a new merge, and in a cached one if a correction has changed it.
             examples = counting.corrected
             if examples is None:
                 examples = sum(part.examples for part in states)
@@ -259,14 +279,7 @@ class Members:
 
         before = counting.last.get(report.worker)
         is_new_assignment = before is None or _assignment_key(before) != _assignment_key(report)
-        # Ignore a late heartbeat of an ended assignment, whose state is already carried.
-        if (
-            is_new_assignment
-            and before is not None
-            and (before.generation or 0) > report.generation
-        ):
-            return
-        if not is_new_assignment and before is not None and _is_overtaken(report, before):
+        if before is not None and _is_late(report, before):
             return
 
         if is_new_assignment and report.continues:
@@ -282,20 +295,20 @@ class Members:
         if before is None or _shows_training(report, before):
             self.changes += 1
         counting.last[report.worker] = report
-        counted = counting.counted
-        counted |= {
-            name: offset
-            for name, offset in report.counted.items()
-            if offset > counted.get(name, -1)
-        }
+        for partition, offset in report.counted.items():
+            if partition not in counting.counted or offset > counting.counted[partition]:
+                counting.counted[partition] = offset
 
 
 def _shows_training(report: WorkerHeartbeat, before: WorkerHeartbeat) -> bool:
     return report.examples != before.examples or report.counted != before.counted
 
 
-def _is_overtaken(report: WorkerHeartbeat, known: WorkerHeartbeat) -> bool:
-    """Return whether a heartbeat was sent before the `known` one of the same assignment."""
+def _is_late(report: WorkerHeartbeat, known: WorkerHeartbeat) -> bool:
+    """Return whether a heartbeat was sent before the same worker's `known` one."""
+    if _assignment_key(report) != _assignment_key(known):
+        # An older assignment has ended, and its state is already carried.
+        return (report.generation or 0) < (known.generation or 0)
     return report.examples < known.examples and report.counted != known.counted
 
 

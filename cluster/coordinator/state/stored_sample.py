@@ -38,13 +38,15 @@ class StoredSample:
         self._schedule = SampleSchedule()
         # The examples of earlier runs and assignments, or None until the store has been read.
         self._earlier: RecentExamples | None = None
-        # The first save is needed even without a report, because the job's features may have changed.
+        # The value of `_changes` at the last save. It starts below 0, because the first save is needed even without
+        # a report: the job's features may have changed.
         self._saved_changes = -1
 
         # The lock guards the following attributes. It is never held during a call to the store.
         self._lock = threading.Lock()
         self._changes = 0
-        # By worker, the last report that arrived, and the same unless it was discarded.
+        # Both hold each worker's last report. discard() clears only `_current`, which is saved, so that `_received`
+        # still recognizes a discarded report if a heartbeat repeats it.
         self._received: dict[int, _Report] = {}
         self._current: dict[int, _Report] = {}
         # The final reports of assignments, until they are added to the earlier examples.
