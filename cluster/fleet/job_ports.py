@@ -30,7 +30,7 @@ class JobPorts:
             service: [] for service in get_args(Service)
         }
 
-        # A startup server of this process already listens at these addresses.
+        # A startup server of this process already listens at these addresses, so they need no reservation.
         startup_addresses = set(STARTING)
         key_of_port: dict[int, str] = {}
         for service in services:
@@ -38,7 +38,7 @@ class JobPorts:
                 error_type = AdminStartError if service == "admin" else ServerStartError
                 try:
                     if (host, port) in startup_addresses:
-                        # A second key with this address must be rejected.
+                        # Only one key may use this address. A second one tries to reserve it, and fails.
                         startup_addresses.remove((host, port))
                     else:
                         self._held_ports[service].append(ReservedPort(host, port))
@@ -78,7 +78,8 @@ def claim_shared_ports(plan: Deployment, claims: ExitStack) -> None:
     Raises ServerStartError if an unrelated process has one of the ports.
     """
     if plan.store is None or plan.serve.is_multiprocess:
-        JobPorts(plan, "serve").release()  # these ports are not shared
+        # These ports cannot be shared, so only check that they are free.
+        JobPorts(plan, "serve").release()
         return
     for key, host, port in _listen_addresses(plan, "serve"):
         try:

@@ -65,6 +65,7 @@ def make_worker(
     """
     unread = ReadFailures(plan.source)
     settings = plan.train
+    # Early stopping needs data that ends. A staged source counts, because its history ends.
     is_finite = not plan.source.is_live or isinstance(plan.source, StagedSource)
     settings = replace(
         settings,
@@ -113,6 +114,7 @@ def make_replica(
 ) -> ReplicaProcess:
     """Create serving replica `number` without starting it.
 
+    notice_s: How long the replica keeps serving after it has reported that it is not ready, when it stops.
     any_port: Whether to fall back to a free port if the configured one is taken.
     store: The store from which the replica normally loads full snapshots. If None, they come from the shard leaders.
     checkpoints: The store from which it loads them instead while the publishing of model updates is paused.
@@ -129,6 +131,7 @@ def make_replica(
     if settings is not None and impressions is not None:
         sink = ImpressionSink(settings, impressions)
 
+    # The replicas hold the parts of the model in rotation. Parts are numbered from 1.
     parts = plan.serve.parts
     return ReplicaProcess(
         number,

@@ -69,7 +69,12 @@ class RunningJob:
         *,
         is_replaced: bool = False,
     ) -> None:
-        """Set up the services. `incidents` is the job's message log; `joining` returns the joiner's status."""
+        """Set up the services.
+
+        incidents: The job's message log.
+        joining: Returns the joiner's status, or None if the job has no joiner.
+        is_replaced: Whether another coordinator is started if this one dies.
+        """
         self.coordinator = coordinator
         plan = coordinator.plan
         self._guard = None
@@ -86,10 +91,12 @@ class RunningJob:
         self._admin: AdminServer | None = None
         self._page: StatusPage | None = None
 
+        # The caches below have no lock. Each value is replaced whole, so a race at worst repeats some work or a warning.
         self._tables: dict[int, list[TableStatus]] = {}
         self._state_tables = {
             table.name for table in coordinator.job.plan.shards[0].tables if table.is_state_table
         }
+        # The table statistics are not fetched again before this time, which limits the load of a job with many shards.
         self._tables_due_s = float("-inf")
         # When an idle job's statistics are due, and the job's activity at the last refresh.
         self._last_refresh: tuple[float, object] = 0.0, None
@@ -97,7 +104,9 @@ class RunningJob:
         # Each cache holds the time at which it expires, and the diagnosis.
         self._cached_underperformance: tuple[float, Underperformance | None] = float("-inf"), None
         self._cached_loop_problem: tuple[float, LoopProblem | None] = float("-inf"), None
+        # The time from which a problem of a closed loop may be logged again, by its cause.
         self._warn_at_s: dict[str, float] = {}
+
         state = coordinator.job.members.merged_state()
         self._examples_before = 0 if state is None else state.examples
         self._began_s = coordinator.job.clock.monotonic_s()
@@ -198,26 +207,20 @@ class RunningJob:
         job = self.coordinator.job
         plan = self.coordinator.plan
         page = self._page
-        stream = job.members.cached_merged_state()
+        worker_state = job.members.cached_merged_state()
         absent = unusable_processes(job)
         joining = self._joining()
 
-        # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
-        calibration = status.metrics.get("window_calibration") or 1.0
-        window_positives = 0.0
-        if abs(calibration - 1.0) > MISCALIBRATED and not plan.train.metrics.is_ranked:
-            window = restore_metrics(stream, plan.train.metrics).latest_window()
-            if window is not None:
-                window_positives = window.metrics.examples * (window.metrics.click_rate or 0.0)
+        window_positives = self._window_positives(status, worker_state)
 
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
             wanted=DesiredProcesses(
-                job.shard_count,
-                len(job.fleet.instances(0)) - 1,
-                job.fleet.workers,
-                job.fleet.replicas,
+                shards=job.shard_count,
+                standbys=len(job.fleet.instances(0)) - 1,  # all but the leader
+                workers=job.fleet.workers,
+                replicas=job.fleet.replicas,
             ),
             window_positives=window_positives,
             tables=self._embedding_tables(),
@@ -232,7 +235,7 @@ class RunningJob:
             joining=joining,
             is_replaced=self._is_replaced,
             lately=RequestCounts() if page is None else page.lately,
-            counters=TrainingCounters() if stream is None else stream.counters,
+            counters=TrainingCounters() if worker_state is None else worker_state.counters,
             underperformance=self._compare_with_baseline(status.shards),
             loop_problem=self._diagnose_closed_loop(),
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
@@ -240,19 +243,35 @@ class RunningJob:
             evicts=plan.shards[0].evicts,
         )
 
+    def _window_positives(self, status: JobStatus, state: WorkerState | None) -> float:
+        """Return the number of positives in the latest window, which shows how noisy its calibration is.
+
+        Decoding the window takes milliseconds, so this returns 0 unless the window looks miscalibrated.
+        """
+        spec = self.coordinator.plan.train.metrics
+        calibration = status.metrics.get("window_calibration") or 1.0
+        looks_miscalibrated = abs(calibration - 1.0) > MISCALIBRATED and not spec.is_ranked
+        window = restore_metrics(state, spec).latest_window() if looks_miscalibrated else None
+        if window is None:
+            return 0.0
+        return window.metrics.examples * (window.metrics.click_rate or 0.0)
+
     def _diagnose_closed_loop(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
         """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""
         job = self.coordinator.job
         spec = self.coordinator.plan.train.metrics
         now_s = job.clock.monotonic_s()
-        (due_s, problem) = self._cached_loop_problem
-        if spec.loop is not None and (final is not None or now_s >= due_s):
-            metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
-            problem = diagnose_closed_loop(metrics.earnings)
-            self._cached_loop_problem = now_s + _COMPARE_S, problem
-            if problem and final is None and now_s >= self._warn_at_s.get(problem.cause, now_s):
-                self._warn_at_s[problem.cause] = now_s + _WARN_S
-                job.notify(f"{phrases.WARNING_PREFIX} {problem}")
+        due_s, problem = self._cached_loop_problem
+        is_due = final is not None or now_s >= due_s
+        if spec.loop is None or not is_due:
+            return problem
+
+        metrics = final or restore_metrics(job.members.cached_merged_state(), spec)
+        problem = diagnose_closed_loop(metrics.earnings)
+        self._cached_loop_problem = now_s + _COMPARE_S, problem
+        if problem and final is None and now_s >= self._warn_at_s.get(problem.cause, now_s):
+            self._warn_at_s[problem.cause] = now_s + _WARN_S
+            job.notify(f"{phrases.WARNING_PREFIX} {problem}")
         return problem
 
     def _compare_with_baseline(
@@ -262,7 +281,7 @@ class RunningJob:
         job = self.coordinator.job
         plan = self.coordinator.plan
         now_s = job.clock.monotonic_s()
-        (due_s, underperformance) = self._cached_underperformance
+        due_s, underperformance = self._cached_underperformance
         if final is not None or now_s >= due_s:
             metrics = final or restore_metrics(
                 job.members.cached_merged_state(), plan.train.metrics
@@ -285,7 +304,11 @@ class RunningJob:
     def progress(
         self, shards: Sequence[ShardStatus] | None = None, *, ended: bool, stopped: bool = False
     ) -> RunProgress:
-        """Return the progress from the latest reports. `shards` may supply fresher shard statuses."""
+        """Return the progress from the latest reports. `shards` may supply fresher shard statuses.
+
+        ended, stopped: Whether training has reached the end of the stream, or was stopped before it. Either makes the
+            result final, so that it uses no cached metrics.
+        """
         job = self.coordinator.job
         is_final = ended or stopped
         state = self._state(ended=ended, stopped=stopped)
@@ -299,18 +322,18 @@ class RunningJob:
         examples_per_s = sum(worker.examples_per_s for worker in workers)
         stalls = () if is_final else stall_problems(state, workers, self._joining())
 
-        stream = job.members.merged_state() if is_final else job.members.cached_merged_state()
-        metrics = restore_metrics(stream, job.plan.train.metrics)
+        worker_state = job.members.merged_state() if is_final else job.members.cached_merged_state()
+        metrics = restore_metrics(worker_state, job.plan.train.metrics)
         final_metrics = metrics if is_final else None
         summary = summarize_metrics(metrics)
         ranking = metrics.ranking()
         store = job.store.status()
-        stream = stream or WorkerState({})
+        worker_state = worker_state or WorkerState({})
         quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
 
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
-            examples=stream.examples,
+            examples=worker_state.examples,
             recipe=explained_decisions(job.plan.recipe, job.plan.mode),
             examples_before=self._examples_before,
             examples_per_s=examples_per_s if is_training else None,
@@ -325,9 +348,9 @@ class RunningJob:
             epoch=max((shard.epoch for shard in shards), default=0),
             staleness_p50_s=_max_or_none(replica.staleness_p50_s for replica in replicas),
             staleness_p99_s=_max_or_none(replica.staleness_p99_s for replica in replicas),
-            **stream.counters.counts(),
-            passes=stream.passes.pass_count_summary() if stream.passes else None,
-            quarantined=dict(stream.quarantine.reasons),
+            **worker_state.counters.counts(),
+            passes=worker_state.passes.pass_count_summary() if worker_state.passes else None,
+            quarantined=dict(worker_state.quarantine.reasons),
             store=None if store is None else store.state,
             saved_epoch=None if store is None else store.committed_epoch,
             state=state,

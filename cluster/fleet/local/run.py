@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 _PROGRESS_INTERVAL_S = 0.5
 # How often to check for a stop request. Other events are noticed at once.
 _POLL_S = 0.05
-# Loading a large model can take long, and the user can press Ctrl-C.
-_WHOLE_S = 3_600.0
+# How long the shards may load without progress. This is generous, because the user can press Ctrl-C.
+_LEADERS_TIMEOUT_S = 3_600.0
 # How long training waits for a serving process to warm up.
 _SERVING_S = 60.0
 
@@ -76,6 +76,7 @@ class LocalRun(CloseOnExit):
         if not serve:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))
         elif not plan.serve.in_child and not plan.serve.why_in_threads:
+            # The status reports why a job serves from threads instead of a child process.
             why = "the job was not started by trilith serve"
             plan = replace(plan, serve=replace(plan.serve, why_in_threads=why))
 
@@ -120,7 +121,7 @@ class LocalRun(CloseOnExit):
             )
         except BaseException:
             self._ports.release()
-            self.coordinator.simulate_crash(0.0)
+            self.coordinator.simulate_crash(join_s=0.0)  # stop it without a checkpoint
             self.coordinator.job.store.close()
             raise
 
@@ -180,8 +181,7 @@ class LocalRun(CloseOnExit):
             replica.wait_serving(_SERVING_S)
 
     def stop_serving(self, notice_s: float) -> None:
-        """Stop serving and free the ports and event streams for the next process. Training continues.
-        Thread-safe.
+        """Stop serving, and free the ports and event streams for the next process. Training continues. Thread-safe.
 
         1. The servers report not ready, and keep serving for `notice_s`.
         2. The servers finish the requests in flight and write their impressions.
@@ -221,6 +221,7 @@ class LocalRun(CloseOnExit):
         reported = self.coordinator.failed_worker_heartbeat
         while not stop.is_set():
             failure = self.coordinator.failed_worker_heartbeat
+            # A rollback gives the workers new assignments, so another generation shows a new failure.
             if failure is not None and (
                 reported is None or failure.generation != reported.generation
             ):
@@ -247,13 +248,12 @@ class LocalRun(CloseOnExit):
         self._ports.release()
         self.job.stop_admin()
         if not self.coordinator.job.lifecycle.stopped.is_set():
-            self.coordinator.simulate_crash(0.0)
+            self.coordinator.simulate_crash(join_s=0.0)  # stop it without a checkpoint
         self.coordinator.job.store.close()
         self.fleet.close()
-        # This is the folder of examples that await delayed labels. It is unrelated to the waiting process.
-        waiting = self.coordinator.plan.train.waiting
-        if waiting is not None:
-            waiting.close()
+        delayed_examples_folder = self.coordinator.plan.train.waiting
+        if delayed_examples_folder is not None:
+            delayed_examples_folder.close()
         if self._loop is not None:
             self._loop.close()
 
@@ -262,7 +262,7 @@ class LocalRun(CloseOnExit):
             return
         self._is_started = True
         self.coordinator.start(OffsetRetirement(self.coordinator).step)
-        self.coordinator.wait_for_leaders(_WHOLE_S)
+        self.coordinator.wait_for_leaders(_LEADERS_TIMEOUT_S)
 
     def _monitor_training(self, stop: threading.Event, *, hold: bool) -> Exception | None:
         """Report progress until the stream ends or `stop` is set. Return a worker's error, if one fails."""
@@ -290,6 +290,7 @@ class LocalRun(CloseOnExit):
             raise error
 
     def _finish(self, *, to_end: bool = False) -> RunProgress:
+        """Stop the coordinator and the workers. The final progress is reported even if this raises UnsavedError."""
         self.coordinator.job.lifecycle.woken.set()
         try:
             try:

@@ -9,7 +9,7 @@ import socket
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from trilith.base.errors import (
     CorruptFileError,
@@ -67,16 +67,24 @@ if TYPE_CHECKING:
 _Run = TypeVar("_Run")
 
 # How often to check a local lease, and for new checkpoints. A remote lease is checked with the latter.
-_LEASE_S = 0.2
-_CHECKPOINT_S = 1.0
+_LEASE_POLL_S = 0.2
+_CHECKPOINT_POLL_S = 1.0
 # The previous process frees its ports shortly after its lease.
 _PORTS_S = 15.0
 _NO_LEADERS = RoutingTable((0, 0), ())
 
 
+class _OwnJob(NamedTuple):
+    """The coordinator of this process's own run, and the function that connects to its shards."""
+
+    coordination: ReplicaCoordination
+    connect: Connect
+
+
 class WaitingProcess:
     """A standby process that serves another process's checkpoints until it gets the store lock and can train.
 
+    Until hand_over(), this object stands in for the coordinator of its replicas, and after that it forwards their calls.
     `replicas` is empty until the store has a checkpoint. Only replica_heartbeat() is thread-safe.
     """
 
@@ -113,8 +121,7 @@ class WaitingProcess:
         self._models = ServedModels(0, plan.name)
         self._deletions = NO_DELETIONS
         self._reported: dict[str, str] = {}
-        # After hand_over(): this process's coordinator, and the function that connects to its shards.
-        self._fleet: tuple[ReplicaCoordination, Connect] | None = None
+        self._own_job: _OwnJob | None = None  # set by hand_over()
 
     def __enter__(self) -> Self:
         return self
@@ -131,12 +138,13 @@ class WaitingProcess:
         `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
         the errors of take() except StoreInUseError.
         """
-        poll_s = 0.0
+        next_poll_s = 0.0
+        # The time since which the lease has been free, or None while it is taken.
         free_since_s = None
         while not stop.is_set():
             now_s = self._clock.monotonic_s()
-            if now_s >= poll_s:
-                poll_s = now_s + _CHECKPOINT_S
+            if now_s >= next_poll_s:
+                next_poll_s = now_s + _CHECKPOINT_POLL_S
                 self._poll_store(stop, on_serving)
 
             try:
@@ -159,7 +167,7 @@ class WaitingProcess:
                 if not self.replicas:
                     raise
                 self._notify_if_changed("lease", f"{error}; serving the weights already loaded")
-            stop.wait(_LEASE_S if self._location.is_local else _CHECKPOINT_S)
+            stop.wait(_LEASE_POLL_S if self._location.is_local else _CHECKPOINT_POLL_S)
         return None
 
     def hand_over(
@@ -170,14 +178,14 @@ class WaitingProcess:
             raise RunError(
                 "the stored model's features changed while this process was waiting; restart the process"
             )
-        self._fleet = coordination, connect
+        self._own_job = _OwnJob(coordination, connect)
         for replica in self.replicas:
             replica.request_heartbeat()
         return list(self.replicas)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        if self._fleet is not None:
-            return self._fleet[0].replica_heartbeat(heartbeat)
+        if self._own_job is not None:
+            return self._own_job.coordination.replica_heartbeat(heartbeat)
         models = self._models
         held = self._record.held
         return DesiredReplicaState(
@@ -189,20 +197,18 @@ class WaitingProcess:
         )
 
     def _connect(self, leader: Leader, shards: int) -> BlockSource:
-        if self._fleet is None:
+        if self._own_job is None:
             raise ShardUnavailableError(leader.address, "this process is not training yet")
-        return self._fleet[1](leader, shards)
+        return self._own_job.connect(leader, shards)
 
     def _poll_store(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
         """Load the newest published weights from the checkpoint store, starting the replicas if necessary."""
         if not self.replicas:
             warn = partial(self._notify_if_changed, "fallback")
             newest = CheckpointCatalog(self._location).newest_intact(warn=warn)
-            if (
-                newest is not None
-                and newest.includes_all_shards
-                and self._start_replicas(newest, stop)
-            ):
+            if newest is None or not newest.includes_all_shards:
+                return
+            if self._start_replicas(newest, stop):
                 on_serving()
             return
 
@@ -237,13 +243,16 @@ class WaitingProcess:
             self._load_into_replicas(catalog.manifest_avoiding_damage(manifest, ()) or manifest)
         self._held_at = oldest
 
-        holds = held is not None or oldest is not None
+        is_held = held is not None or oldest is not None
         for replica in self.replicas:
-            replica.replica.is_held = holds
-        return holds
+            replica.replica.is_held = is_held
+        return is_held
 
     def _start_replicas(self, newest: Manifest, stop: threading.Event) -> bool:
-        """Create the replicas and listen once they are ready. Return False if the checkpoint is damaged."""
+        """Create the replicas and listen once they are ready. Return whether they serve.
+
+        They do not if the checkpoint is damaged, or if publishing is suspended without a checkpoint to serve.
+        """
         plan = self._plan = self._plan.with_stored_model(TrainedModel(newest.description))
         self._read_models()
         if self._record.held is not None and self._record.held.checkpoint is None:
@@ -266,8 +275,9 @@ class WaitingProcess:
             return False
 
         # If another model was promoted, wait for it, so that the job's own model serves no request.
-        while any(map(self._is_awaiting_live_model, self.replicas)) and not stop.wait(_LEASE_S / 4):
-            pass
+        while any(map(self._is_awaiting_live_model, self.replicas)):
+            if stop.wait(_LEASE_POLL_S / 4):
+                break
         for replica in self.replicas:
             refresh_withdrawals(self._location, replica.withdrawals)
             replica.listen()
@@ -310,6 +320,7 @@ class WaitingProcess:
 
     @cached_property
     def _impression_sink(self) -> AppendRecords | None:
+        """The function that appends impressions, through the training process's events service unless there is a topic."""
         plan = self._plan
         settings = self._plan.serve.impressions
         if plan.open_topic is not None:

@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.loop import WorkerLoop
 
-# This exceeds the client's retry time, so an error always concerns the latest records.
+# How long to wait until impressions are durable. This exceeds the events client's retry time, so an error always
+# concerns the latest records.
 _FLUSH_S = 200.0
 
 
@@ -171,6 +172,7 @@ class ServingReplica(ReplicaActor):
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
 
         replaces_old_run = run > 0
+        # In both cases another replica may be serving on this port, so this one must take no requests until it is ready.
         if replaces_old_run or (config.shares_port and context.was_current_actor_reconstructed):
             self._process.start_when_ready()
         else:
@@ -189,6 +191,7 @@ class ServingReplica(ReplicaActor):
         }
 
     def stay_behind(self) -> None:
+        """Keep serving, but stop following the job, because a new run is replacing it."""
         self._process.stop_following_job()
 
 
@@ -210,7 +213,9 @@ def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, l
     """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
     placed = Spreader(plan.name, plan.serve.parts).placed_processes()
     # Surplus shards stop soon after a resharding.
-    placed = [group for group in placed if group.role != "shard" or int(group.number) < shards]
+    placed = [
+        process for process in placed if process.role != "shard" or int(process.number) < shards
+    ]
 
     machines = []
     for node in ray.nodes():

@@ -37,7 +37,7 @@ _THREADS = 16
 _COORDINATOR_THREADS = 64
 # Make Ray fail calls to a dead actor at once. By default, Ray waits a second to learn why the actor died. This setting
 # cuts the time until a standby replaces a killed leader from 1.8 s to 0.8 s.
-_WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
+_FAIL_FAST_ENVIRONMENT = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
 # A minimal resource request, because Ray ignores the preferred machine of an actor that requests no resources.
 _NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
 
@@ -50,7 +50,7 @@ def make_member_actor(
     room: str,
     bundle: int,
 ) -> ActorHandle:
-    """Get or create a named actor in a placement group's bundle. Raises ValueError if the group is missing."""
+    """Get or create a named actor in a bundle of the placement group `room`. Raises ValueError if that is missing."""
     strategy = PlacementGroupSchedulingStrategy(
         placement_group=get_placement_group(room), placement_group_bundle_index=bundle
     )
@@ -69,11 +69,15 @@ def make_coordinator(
     name = coordinator_name(job)
     strategy: object
     if needs.memory_bytes or needs.custom:
-        strategy = PlacementGroupSchedulingStrategy(get_placement_group(name), 0)
+        strategy = PlacementGroupSchedulingStrategy(
+            get_placement_group(name), placement_group_bundle_index=0
+        )
     else:
         needs = _NEXT_TO_NOTHING
         strategy = NodeAffinitySchedulingStrategy(group_node_id(name), soft=True)
-    return _create_actor(actor, args, needs, name, _COORDINATOR_THREADS, strategy, _WATCHFUL)
+    return _create_actor(
+        actor, args, needs, name, _COORDINATOR_THREADS, strategy, _FAIL_FAST_ENVIRONMENT
+    )
 
 
 def make_events_actor(

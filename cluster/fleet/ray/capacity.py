@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 from ray.exceptions import RayError
@@ -38,7 +38,9 @@ if TYPE_CHECKING:
 _GRAIN = 1e-4
 # The node type prefix of machines that the autoscaler did not start.
 _BY_HAND = "node_"
-_LISTED = 5
+# Messages list at most this many groups or machines.
+_MOST_LISTED = 5
+# Only the head node has this resource, so a task that requests a little of it runs there.
 _ON_HEAD = {"node:__internal_head__": 0.001}
 _HEAD_S = 30.0
 
@@ -56,11 +58,17 @@ class Machine:
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
+class _Placement(NamedTuple):
+    """A placement group to simulate, and the machine that it needs, or None if any will do."""
+
+    required_node: str | None
+    request: PlacementRequest
+
+
 def can_place(requests: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
     """Return whether the placement groups fit into the machines' free resources."""
-    return not unplaceable_groups(
-        requests, [], {str(number): machine for number, machine in enumerate(free)}
-    )
+    free_by_node = {str(number): machine for number, machine in enumerate(free)}
+    return not unplaceable_groups(requests, beside=[], free=free_by_node)
 
 
 def placement_wait_reason(
@@ -121,24 +129,23 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)
 
     free = free_resources_by_node()
-    available = {}
+    available: dict[str, dict[str, float]] = {}
     for node_info in ray.nodes():
         node = node_info["NodeID"]
         if node_info["Alive"] and node in free:
-            available[node] = {
-                name: min(
-                    total - others[node][name], free[node].get(name, 0.0) + released[node][name]
-                )
-                for name, total in node_info["Resources"].items()
-            }
+            available[node] = {}
+            for name, total in node_info["Resources"].items():
+                left_by_others = total - others[node][name]
+                free_after_release = free[node].get(name, 0.0) + released[node][name]
+                available[node][name] = min(left_by_others, free_after_release)
     return available
 
 
 def placement_difficulty(request: PlacementRequest) -> tuple[float, ...]:
     """Return a sort key that is largest for the groups that are hardest to place."""
     needs = request.needs
-    scarce = len(needs.custom) + ("GPU" in needs.to_ray_bundle())
-    return scarce, request.apart == "required", needs.memory_bytes or 0, needs.num_cpus
+    scarce_resources = len(needs.custom) + ("GPU" in needs.to_ray_bundle())
+    return scarce_resources, request.apart == "required", needs.memory_bytes or 0, needs.num_cpus
 
 
 def unplaceable_groups(
@@ -152,17 +159,24 @@ def unplaceable_groups(
     single processes as (required node or None, description, resources).
     """
     left = {node: dict(amounts) for node, amounts in free.items()}
-    wishes = [
-        (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
+    to_place = [
+        _Placement(
+            node, PlacementRequest(name="", what=what, needs=needs, processes=1, apart="preferred")
+        )
+        for node, what, needs in beside
     ]
-    wishes += [(None, request) for request in requests]
+    to_place += [_Placement(required_node=None, request=request) for request in requests]
     # Place the processes that need a certain machine first, and then the hardest groups.
-    wishes.sort(key=lambda wish: (wish[0] is not None, placement_difficulty(wish[1])), reverse=True)
+    to_place.sort(
+        key=lambda entry: (entry.required_node is not None, placement_difficulty(entry.request)),
+        reverse=True,
+    )
 
     missing = []
-    for required_node, request in wishes:
-        allowed = [node for node in left if required_node in (None, node)]
+    for required_node, request in to_place:
+        allowed = [node for node in left if required_node is None or node == required_node]
         for bundle in request.bundles:
+            # The emptiest machine is the one that fits the most such bundles.
             fitting, node = max(
                 ((count_fitting_bundles(left[node], bundle), node) for node in allowed),
                 default=(0, ""),
@@ -178,15 +192,14 @@ def unplaceable_groups(
 
 def can_autoscale() -> bool:
     """Return whether the cluster has an autoscaler that can start machines."""
-    # The reports of v2 do not distinguish manually started machines.
+    # The first version of Ray's autoscaler reports which machines it has started. Version 2 does not tell them apart.
     if not is_autoscaler_v2() and not has_autoscaled_nodes(autoscaler_report() or {}):
         return False
 
     # Ask the head whether its autoscaler can get machines. If that fails, assume that it can.
     port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
-    task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(is_fixed_size_cluster).remote(
-        port
-    )
+    on_head = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)
+    task = on_head(is_fixed_size_cluster).remote(port)
     try:
         return not ray.get(task, timeout=_HEAD_S)
     except RayError:
@@ -197,6 +210,7 @@ def can_autoscale() -> bool:
 def has_autoscaled_nodes(status: Mapping[str, Any]) -> bool:
     """Return whether Ray's autoscaler status lists any machine that was started automatically."""
     report = status.get("autoscaler_report") or {}
+    # Active machines are keyed by their node type, which is also the second field of each pending machine.
     kinds = [
         *report.get("active_nodes", {}),
         *(kind for _, kind, *_ in report.get("pending_nodes", ())),
@@ -228,14 +242,14 @@ def check_capacity(
 
 def describe_requests(requests: Sequence[PlacementRequest]) -> str:
     requests = merge_requests(requests)
-    more = f"; {len(requests) - _LISTED} more such" if len(requests) > _LISTED else ""
-    return "; ".join(map(str, requests[:_LISTED])) + more
+    more = f"; {len(requests) - _MOST_LISTED} more such" if len(requests) > _MOST_LISTED else ""
+    return "; ".join(map(str, requests[:_MOST_LISTED])) + more
 
 
 def describe_free() -> str:
     lines = free_resources()
-    more = f"; {len(lines) - _LISTED} more" if len(lines) > _LISTED else ""
-    return "free: " + "; ".join(lines[:_LISTED]) + more
+    more = f"; {len(lines) - _MOST_LISTED} more" if len(lines) > _MOST_LISTED else ""
+    return "free: " + "; ".join(lines[:_MOST_LISTED]) + more
 
 
 def _held_resources(
@@ -255,6 +269,7 @@ def _held_resources(
 
 def count_fitting_bundles(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
     """Return how many such bundles fit into a machine's free resources."""
+    # Adding one grain keeps a rounding error from costing a whole bundle.
     return min(
         math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()
     )

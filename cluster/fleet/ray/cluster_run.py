@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ray.exceptions import RayError
 
@@ -40,6 +40,32 @@ _LOST_S = 180.0
 _FINISH_S = 600.0
 
 
+class _MessageCursor(NamedTuple):
+    """A coordinator's process ID, and how many of its messages have been passed on."""
+
+    process: str | None
+    seen: int
+
+
+class _PollPace:
+    """Slows the polls down while a running job has no news."""
+
+    def __init__(self) -> None:
+        self._examples: int | None = 0  # at the last poll, or None if the job was still starting
+        self._quiet_polls = 0
+
+    def record(self, poll: JobPoll) -> None:
+        """Count the polls in a row that bring neither examples nor messages, once the job has started."""
+        examples = poll.progress.examples if poll.progress else None
+        is_quiet = examples is not None and examples == self._examples and not poll.said
+        self._quiet_polls = self._quiet_polls + 1 if is_quiet else 0
+        self._examples = examples
+
+    @property
+    def interval_s(self) -> float:
+        return _POLL_S if self._quiet_polls < _IDLE_POLLS else _IDLE_POLL_S
+
+
 class ClusterRun:
     """A handle on one run of a job on the connected Ray cluster. Not thread-safe.
 
@@ -68,8 +94,7 @@ class ClusterRun:
         self._step = step
         self._clock = clock
 
-        # The coordinator's process ID, and how many of its messages have been passed on.
-        self._message_cursor: tuple[str | None, int] = (None, 0)
+        self._message_cursor = _MessageCursor(process=None, seen=0)
         # The latest addresses of each service, by the start of the message that announces them.
         self._announced: dict[str, set[str]] = {}
         # Whether finish() has succeeded, and whether monitor() has seen the stream end without a failure.
@@ -94,9 +119,9 @@ class ClusterRun:
         over, or RunError if the events service stays down, or the coordinator is gone or, without `hold`, stays unresponsive.
         """
         poll: JobPoll | None = None
+        # The time since which the coordinator has not responded, or None while it responds.
         lost_since_s: float | None = None
-        examples = 0
-        quiet_polls = 0
+        pace = _PollPace()
 
         while not stop.is_set():
             try:
@@ -111,27 +136,25 @@ class ClusterRun:
                     ) from error
                 if lost_since_s is None:
                     lost_since_s = now_s
-                    so = "; training and serving do not wait for it" if self.has_begun else " yet"
-                    self._notify(f"{error.where} does not respond{so} ({error.why})")
+                    remark = (
+                        "; training and serving do not wait for it" if self.has_begun else " yet"
+                    )
+                    self._notify(f"{error.where} does not respond{remark} ({error.why})")
             else:
                 if lost_since_s is not None:
                     lost_since_s = None
                     self._notify("the coordinator is responding again")
 
-                if self._result is not None:
+                if self._result is not None:  # another command has ended the run
                     return poll
-                if self._handle_poll(poll, on_progress) and not hold:
+                has_ended_or_failed = self._handle_poll(poll, on_progress)
+                if has_ended_or_failed and not hold:
                     self._has_reached_end = poll.failure is None
                     return poll
                 if isinstance(poll.failure, EventsDownError):
                     raise poll.failure
-
-                # A poll is quiet if it brings neither examples nor messages. -1 means that the job is still starting.
-                before = examples
-                examples = poll.progress.examples if poll.progress else -1
-                is_quiet = examples >= 0 and examples == before and not poll.said
-                quiet_polls = quiet_polls + 1 if is_quiet else 0
-            stop.wait(_POLL_S if quiet_polls < _IDLE_POLLS else _IDLE_POLL_S)
+                pace.record(poll)
+            stop.wait(pace.interval_s)
         return poll
 
     def finish(self, *, digest: bool = False) -> JobResult:
@@ -144,7 +167,8 @@ class ClusterRun:
                 self._coordinator,
                 "finish",
                 _FINISH_S,
-                follower=self._name,  # see hide_unpickling_errors
+                # Pass keywords, because the handle of an actor from another release rejects positional arguments.
+                follower=self._name,
                 digest=digest,
                 # Omitted by default, because the job may run an earlier release without this argument.
                 **({"to_end": True} if self._has_reached_end else {}),
@@ -174,7 +198,8 @@ class ClusterRun:
         A job that may be serving keeps running, unless it was told to stop. A job that this command only
         attached to also keeps running, unless it failed to start.
         """
-        if not self._has_finished and not isinstance(error, UnsavedError):
+        was_told_to_stop = self._has_finished or isinstance(error, UnsavedError)
+        if not was_told_to_stop:
             if self.ended_elsewhere or (self.attached and not self.failed):
                 return
             if self._may_be_serving():
@@ -231,7 +256,7 @@ class ClusterRun:
                 self._coordinator,
                 "look",
                 _POLL_DEADLINE_S,
-                process=process,  # see hide_unpickling_errors
+                process=process,  # by keyword, as in finish()
                 seen=seen,
                 follower=self._name,
             )
@@ -265,8 +290,10 @@ class ClusterRun:
         """Pass on the job's messages and progress, and return whether the job has ended or failed."""
         for message in poll.said:
             self._notify(message)
-        before = self._message_cursor[1] if self._message_cursor[0] == poll.process else 0
-        self._message_cursor = (poll.process, before + len(poll.said))
+        # A new coordinator numbers its messages from 0.
+        cursor = self._message_cursor
+        seen_before = cursor.seen if cursor.process == poll.process else 0
+        self._message_cursor = _MessageCursor(poll.process, seen_before + len(poll.said))
 
         # A step means that the job is still starting.
         if poll.step is not None:
