@@ -2,6 +2,9 @@
 
 A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
 `present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+
+A function's `guess` is the kind that the column would get as an ordinary feature. A separator of " " splits a text
+into words.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
 
 # The names of columns that group items.
 GROUPS = word_set("brand category genre vendor manufacturer author artist")
-_LISTS = word_set(
+_LIST_WORDS = word_set(
     "tags tag genres genre categories category keywords topics labels cast actors authors artists directors "
     "director countries languages colors sizes collections ingredients skills platforms s"
 )
@@ -44,8 +47,10 @@ _STATUS = re.compile(
     "(is|product|post)?(status|published|active|enabled|visible)"
     "|veröffentlicht|publié|publicado|pubblicato|gepubliceerd|опубликован"
 )
+# The values with which shops say whether an item is available or published.
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
 _BOOLEANS = word_set("true false t f yes no y n 1 0")
+# A list is truncated after `max_values` entries. This setting is raised to fit the longest list, up to a limit.
 _DEFAULT_MAX_VALUES = 32
 _LARGEST_MAX_VALUES = 1_000
 # On average, a text has more words than the first number, and an entry of a list has at most the second.
@@ -61,6 +66,10 @@ _LIST_PROBES = 3_000
 # Trying every date format is slow, so a format must first parse one of a few values that are short enough for a date.
 _DATE_PROBES = 10
 _DATE_CHARS = 40
+# A format that passes this probe is tried on at most this many values, from across the column.
+_DATE_SAMPLES = 300
+# A version number, such as 1.2.10, would parse as a date.
+_VERSION = re.compile(r"(\d\.\d\d?|\d\d\.\d)\.\d\d?")
 # Known words must fill most of a column, but not all of it, because shops add words of their own.
 _KNOWN_WORD_SHARE = 0.8
 # The entries of lists recur, so fewer than this share of them are distinct.
@@ -70,22 +79,17 @@ _COMMA_LIST_SHARE = 0.2
 
 
 def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = False) -> Feature:
-    """Return the feature for an attribute. `varies` says that it differs between a product's variants."""
+    """Return the feature for an attribute.
+
+    kind: The user's choice, or None to infer the kind.
+    varies: Whether the attribute differs between a product's variants.
+    """
     if kind in (None, "numeric") and (formats := date_formats(column)):
         entry = infer_feature(column, kind="numeric").entry | {"date_format": formats[0]}
         return Feature(entry, "a date, in seconds since 1970")
 
-    separator = None
-    guess = infer_feature(column).entry["kind"]
-    if column.numbers is not None:
-        guess = _number_kind(column, guess)
-    elif not (column.is_typed_list or column.is_stringified_list):
-        separator = _string_separator(column, guess, varies=varies)
-        guess = "multi_valued" if separator else "categorical"
-        if column.words[-1:] == ("price",) and _is_mostly_numeric(column):
-            guess = "numeric"
-
-    entry = infer_feature(column, kind=kind or guess).entry
+    inferred_kind, separator = _kind_and_separator(column, varies=varies)
+    entry = infer_feature(column, kind=kind or inferred_kind).entry
     entry.pop("in_requests", None)
     entry.pop("weights", None)
     if entry["kind"] == "multi_valued":
@@ -100,6 +104,20 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
         if longest > _DEFAULT_MAX_VALUES:
             entry["max_values"] = min(longest, _LARGEST_MAX_VALUES)
     return Feature(entry, "it describes the item")
+
+
+def _kind_and_separator(column: ColumnProfile, *, varies: bool) -> tuple[str, str | None]:
+    """Return an attribute's kind, and the separator that splits its plain strings, if any does."""
+    guess = infer_feature(column).entry["kind"]
+    if column.numbers is not None:
+        return _number_kind(column, guess), None
+    if column.is_typed_list or column.is_stringified_list:
+        return guess, None
+
+    separator = _string_separator(column, guess, varies=varies)
+    if column.words[-1:] == ("price",) and _is_mostly_numeric(column):
+        return "numeric", separator
+    return ("multi_valued" if separator else "categorical"), separator
 
 
 def _number_kind(column: ColumnProfile, guess: str) -> str:
@@ -122,6 +140,7 @@ def _string_separator(column: ColumnProfile, guess: str, *, varies: bool) -> str
 
 
 def _is_text(column: ColumnProfile, guess: str) -> bool:
+    """Return whether a column's strings should be split into words."""
     # Short titles are no prose, but their words also describe the item.
     if "".join(column.words) in TEXTS and any(" " in value for value in column.values):
         return True
@@ -145,44 +164,50 @@ def date_formats(column: ColumnProfile) -> list[str]:
         are_days = np.nanmin(numbers) > _FIRST_EXCEL_DAY and np.nanmax(numbers) < _LAST_EXCEL_DAY
         return ["excel"] if are_days and column.name_has_any_word(_DATES) else []
 
-    # About 300 values suffice. Versions such as 1.2.10 would parse as dates.
-    values = column.values[:: len(column.values) // 300 + 1]
-    has_versions = any(re.fullmatch(r"(\d\.\d\d?|\d\d\.\d)\.\d\d?", value) for value in values)
+    values = column.values[:: len(column.values) // _DATE_SAMPLES + 1]
+    has_versions = any(_VERSION.fullmatch(value) for value in values)
     if has_versions and not column.name_has_any_word(_DATES):
         return []
 
-    # Map the parsed times to the first format that gives them. None is an invalid date.
-    readings: dict[tuple[int | None, ...], str] = {}
+    # Keep the formats with the fewest invalid dates, if those are at most a tenth.
+    readings = _date_readings(values)
+    most_invalid = len(values) // 10
+    fewest_invalid = min([most_invalid, *(reading.count(None) for reading in readings)])
+    return [form for reading, form in readings.items() if reading.count(None) == fewest_invalid][:2]
+
+
+def _date_readings(values: Sequence[str]) -> dict[tuple[int | None, ...], str]:
+    """Map each distinct reading of the values to the first format that gives it.
+
+    A reading has each value's time in seconds, or None if the format does not parse that value.
+    """
     probes = [
         value
         for value in values[:_DATE_PROBES]
         if len(value) < _DATE_CHARS and re.search(r"\d\D+\d", value)
     ]
+    readings: dict[tuple[int | None, ...], str] = {}
     for form in ("iso", "%Y/%m/%d", "%Y/%m/%d %H:%M:%S", *DATE_PATTERNS):
         if any(date_seconds(value, form) is not None for value in probes):
-            readings.setdefault(tuple(date_seconds(value, form) for value in values), form)
-        if any(None not in reading for reading in readings) and form == "iso":
-            break
-
-    # Keep the formats with the fewest invalid dates, if those are at most a tenth.
-    invalid = min([len(values) // 10, *(reading.count(None) for reading in readings)])
-    return [form for reading, form in readings.items() if reading.count(None) == invalid][:2]
+            reading = tuple(date_seconds(value, form) for value in values)
+            readings.setdefault(reading, form)
+            if form == "iso" and None not in reading:
+                break  # ISO dates are unambiguous
+    return readings
 
 
 def availability_columns(columns: Sequence[ColumnProfile]) -> list[ColumnProfile]:
     """Return the best stock column, if there is one, followed by the columns that say whether an item is published."""
     named = {"".join(column.words): column for column in columns}
     stocks = [column for name, column in named.items() if _STOCK.fullmatch(name) and column.values]
-    usable = [
-        column
-        for column in sorted(stocks, key=lambda column: not is_flag(column))
-        if is_flag(column) or column.numbers is not None
-    ]
+    flags = [column for column in stocks if is_flag(column)]
+    quantities = [column for column in stocks if column.numbers is not None]
+    best_stock = (flags or quantities)[:1]
 
     # A column that withdraws every item is not maintained.
     return [
         candidate
-        for candidate in (*usable[:1], *filter(is_status, columns))
+        for candidate in (*best_stock, *filter(is_status, columns))
         if not all(value.lower() in UNAVAILABLE_WORDS for value in candidate.values)
     ]
 
@@ -220,8 +245,11 @@ def _most_common_separator(values: Sequence[str]) -> str:
 
 
 def _list_separator(column: ColumnProfile) -> str | None:
-    """Return the delimiter of lists such as "Drama, Science Fiction", as opposed to the commas of a text."""
-    has_list_name = column.name_has_any_word(_LISTS)
+    """Return the delimiter of lists such as "Drama, Science Fiction", as opposed to the commas of a text.
+
+    Without evidence of such lists, the result is `column.separator`, which any feature would get, and may be None.
+    """
+    has_list_name = column.name_has_any_word(_LIST_WORDS)
     if column.name_has_any_word(TEXTS) and not has_list_name:
         return None
     values = column.values[:_LIST_PROBES]

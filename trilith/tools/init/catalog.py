@@ -2,7 +2,10 @@
 
 A feed is a recommender that also trains on its impressions. A column's profile has the `words` of its name, its
 distinct `values`, and each record's index among them (`codes`, with -1 for a missing value). `_export` has the rules
-of a known shop's export format, and its `name` is None if no format was recognized.
+of a known shop's export format, and its `name` is None if no format was recognized. Its other members name columns as
+"A|B" if a column has two spellings, and are empty if the format has no such column.
+
+`_sections` collects the sections of the job file, and `_reasons` their comments. `_columns` has the profiles by name.
 """
 
 from __future__ import annotations
@@ -60,9 +63,12 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
 
+# The names of a column that links a variant to its product, in lower case and without punctuation.
 _PARENTS = "parent|parentid|parentsku"
 _LINK = re.compile(r"\W*https?://|.*\.(jpe?g|png|webp|gif)\b", re.IGNORECASE)
+# The start of an object or a list of objects, such as [{"id": 1}].
 _OBJECTS = re.compile(r"""\[?\s*\{\s*['"][^'"]*['"]\s*[:=]""")
+# An ID with such a name identifies an example rather than an item.
 _EXAMPLE_WORDS = word_set("request impression transaction order")
 _TARGETS = word_set("target outcome reward")
 _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "dislike": -1}
@@ -86,7 +92,10 @@ class CatalogDrafter(RecommenderDrafter):
         return shop_exports.recognize_export(self._columns, self._options.export)
 
     def item_column(self, *, is_certain: bool = False) -> ColumnProfile | None:
-        """Return the ID column if the data is a list of items. `is_certain` says that it is no log."""
+        """Return the ID column if the data is a list of items, or else None.
+
+        is_certain: Whether the data is known to be no log of events.
+        """
         options = self._options
         candidates = [column for column in self._unused_columns([]) if may_be_id(column)]
         item = self._best_id_column(candidates)
@@ -142,8 +151,9 @@ class CatalogDrafter(RecommenderDrafter):
     def has_label(self, item: ColumnProfile) -> bool:
         """Return whether a column such as `clicked` makes the rows examples."""
         if not self._describes_items(item):
+            # Any obvious label counts. Without one, find_label_column() raises, and the test below decides.
             with suppress(InitError):
-                return bool(find_label_column(self._columns, None, are_named=True))
+                return bool(find_label_column(self._columns, name=None, are_named=True))
 
         # In a list of products, a count such as `purchased` is an attribute.
         must_be_binary = self._has_product_columns() and is_distinct(item)
@@ -154,8 +164,8 @@ class CatalogDrafter(RecommenderDrafter):
     def build_catalog_draft(self, item: ColumnProfile, logged: Sequence[str] = ()) -> Draft:
         """Return the draft. `logged` has the item IDs of a log. Raises InitError."""
         self._check_options()
-        rows, links = self._arrange_rows(item.name, logged)
-        item = self._columns[item.name]
+        catalog_rows, link_columns = self._arrange_rows(item.name, logged)
+        item = self._columns[item.name]  # arranging the rows may have replaced the profile
         options = self._options
         event = options.event or ("event" if options.weights else "none")
         if options.time not in (None, "none"):
@@ -164,18 +174,19 @@ class CatalogDrafter(RecommenderDrafter):
                 "column of the user as --user"
             )
 
-        ids = {"user": options.user or "user"}
+        # The file has no visitors, so these features are named after the members of future requests.
+        name_by_role = {"user": options.user or "user"}
         if options.guest:
-            ids["guest"] = options.guest
+            name_by_role["guest"] = options.guest
         features = [
             Feature({"name": name, "kind": "categorical"}, f"requests name the {role}")
-            for role, name in ids.items()
+            for role, name in name_by_role.items()
         ]
         features.append(id_feature(item, "item"))
 
         model: dict[str, Any] = {
             "kind": RECOMMENDER,
-            **ids,
+            **name_by_role,
             "item": features[-1].entry["name"],
             "repeats": bool(options.repeats),
             "catalog_only": True,
@@ -183,9 +194,9 @@ class CatalogDrafter(RecommenderDrafter):
         if event != "none":
             model |= {"event": event, "weights": _USUAL_WEIGHTS | {**options.weights}}
             self._reasons["model.weights"] = f"by {event}; --weight TYPE=NUMBER adds a type"
-        self._sections |= {"model": model, "stages": {"catalog_rows": rows}}
+        self._sections |= {"model": model, "stages": {"catalog_rows": catalog_rows}}
 
-        used = [item, *filter(None, map(self._export_column, links))]
+        used = [item, *filter(None, map(self._export_column, link_columns))]
         no_visitors = np.full_like(item.codes, -1)
         features += self._infer_attributes(no_visitors, item, model["item"], used)
 
@@ -209,7 +220,8 @@ class CatalogDrafter(RecommenderDrafter):
                 )
             )
         return replace(
-            self._build_draft(None, features, label=None, item=item.name), is_catalog=True
+            self._build_draft(time=None, features=features, label=None, item=item.name),
+            is_catalog=True,
         )
 
     def _describes_items(self, item: ColumnProfile) -> bool:
@@ -231,23 +243,22 @@ class CatalogDrafter(RecommenderDrafter):
         )
 
     def _export_column(self, names: str) -> ColumnProfile | None:
+        """Return the column with one of the names "A|B", or None if it is absent or dropped."""
         unused = {column.name: column for column in self._unused_columns([])}
         return unused.get(shop_exports.find_name(names, unused))
 
     def _arrange_rows(self, item: str, logged: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
-        """Profile the rows as the job will read them. Return `catalog_rows`, and the columns that link variants."""
+        """Profile the rows as the job will read them, which replaces `_columns` if the export is known.
+
+        Returns the section `catalog_rows`, and the columns that link variants to products, if there are variants.
+        """
         export = self._export
-        options = self._options
-        keys: dict[str, Any] = {"export": export.name}
-        for key, pairs in ("hidden", options.hidden), ("sold_out", options.sold_out):
-            for name, _, value in (pair.partition("=") for pair in pairs):
-                column = self._find_column(name, f"--{key.replace('_', '-')}")
-                keys.setdefault(key, {}).setdefault(column, []).append(value)
+        keys: dict[str, Any] = {"export": export.name, **self._given_rules()}
 
         by_plain_name = {
             "".join(c.words): c.name for c in self._unused_columns([self._columns[item]])
         }
-        parent = options.parent
+        parent = self._options.parent
         if not parent and not export.name:
             parent = by_plain_name.get(shop_exports.find_name(_PARENTS, by_plain_name))
         if parent:
@@ -258,11 +269,13 @@ class CatalogDrafter(RecommenderDrafter):
             export = replace(export, **link)
             keys |= link
 
-        # Variants remain separate items if the log names more variants than products.
+        # arrange() rewrites `columns` in place. It returns the row of each row's product, and a row that is no
+        # variant refers to itself.
         columns = {name: column.column for name, column in self._columns.items()}
-        # This has the row of each row's product. A row that is no variant refers to itself.
-        parent_rows = export.arrange(columns, item)[0]
+        parent_rows, _, _ = export.arrange(columns, item)
         variant_rows = np.flatnonzero(parent_rows != np.arange(len(parent_rows)))
+
+        # Variants remain separate items if the log names more variants than products.
         ids = np.array(shop_exports.cells_of(item, columns), object)
         logged_variants = set(logged) & set(ids[variant_rows])
         logged_products = set(logged) & set(ids[parent_rows[variant_rows]])
@@ -279,21 +292,33 @@ class CatalogDrafter(RecommenderDrafter):
         if export.name:
             self._columns = {name: ColumnProfile(name, cells) for name, cells in columns.items()}
 
-        links = [export.parent, export.parent_key, export.children[0]]
+        children_column, _ = export.children
+        links = [export.parent, export.parent_key, children_column]
         used_links = links if len(variant_rows) else []
         return {key: value for key, value in keys.items() if value}, used_links
 
+    def _given_rules(self) -> dict[str, dict[str, list[str]]]:
+        """Return the keys of `catalog_rows` for --hidden and --sold-out, such as {"hidden": {"status": ["draft"]}}."""
+        rules: dict[str, dict[str, list[str]]] = {}
+        for key, pairs in ("hidden", self._options.hidden), ("sold_out", self._options.sold_out):
+            for pair in pairs:
+                name, _, value = pair.partition("=")
+                column = self._find_column(name, f"--{key.replace('_', '-')}")
+                rules.setdefault(key, {}).setdefault(column, []).append(value)
+        return rules
+
     def _stock_column(self, used: Sequence[ColumnProfile]) -> ColumnProfile | None:
+        """Return the column that withdraws items, or None. Add the columns that hide drafts to `catalog_rows`."""
         if self._options.available is not None:
             return super()._stock_column(used)
 
         keys = self._sections["stages"]["catalog_rows"]
         columns = availability_columns(self._unused_columns(used))
         if stock := self._export_column(self._export.stock):
-            ruled = self._export.column_names()
+            read_by_rules = self._export.column_names()
             columns = [
                 self._computed_stock(stock.name),
-                *(c for c in columns if is_status(c) and c.name not in ruled),
+                *(c for c in columns if is_status(c) and c.name not in read_by_rules),
             ]
 
         self._notes += [
@@ -319,8 +344,10 @@ class CatalogDrafter(RecommenderDrafter):
 
         if columns:
             return columns[0]
-        if self._export.hidden or keys.keys() & {"hidden", "sold_out"}:
-            return self._computed_stock(LISTED)
+        if self._export.hidden or "hidden" in keys or "sold_out" in keys:
+            return self._computed_stock(
+                LISTED
+            )  # the rules fill in this column, which the file lacks
         if flags := [c.name for c in self._unused_columns(used) if is_flag(c)]:
             self._notes.append(
                 Note(
@@ -348,6 +375,7 @@ class CatalogDrafter(RecommenderDrafter):
     def _check_column(
         self, column: ColumnProfile, visitors: I64, item: ColumnProfile
     ) -> ExcludedColumn | None:
+        """Return why a column of the catalog is left out, or None if it becomes an attribute."""
         del visitors
         name = column.name
         model = self._sections["model"]
@@ -358,7 +386,7 @@ class CatalogDrafter(RecommenderDrafter):
         if len(formats) > 1 and self._options.time_format not in formats:
             return ExcludedColumn(name, Exclusion.TIME, describe_ambiguity(*formats))
 
-        kind = infer_attribute(column, None).entry["kind"] if column.values else None
+        kind = infer_attribute(column, kind=None).entry["kind"] if column.values else None
         useless = exclude_if_useless(column, is_complete=self._sample.is_complete)
         if useless is not None:
             # Distinct prices and dates are no row IDs, even if the file is sorted by them.

@@ -2,6 +2,9 @@
 
 A draft's `sections` are those of the job file, and its `reasons` are their comments, by key. Its `label` is None for
 a recommender, and its `newest_us` is None if the data has no calendar times.
+
+The section `stages` makes a job train on its `history`, up to the time `until`, before it follows the live stream. A
+draft has this section already if it has a list of items. A feed is a recommender that also trains on its impressions.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.label import Label
+
 _CLICKS = frozenset({"click", "clicked", "clk", "isclick"})
 _SERVE: dict[str, Any] = {"listen": "127.0.0.1:8500", "http": "127.0.0.1:8080"}
 _EVENTS_ADDRESS = "127.0.0.1:8600"
@@ -38,6 +42,8 @@ FEED_COLUMNS = frozenset({*RESERVED, ITEM, POSITION, ACTION, _CLICK})
 _DATE_FORMATS = {"auto": "%FT%TZ", "s": "%s", "ms": "%s000", "us": "%s000000", "ns": "%s000000000"}
 _SECOND_US = 1_000_000
 _YEAR_US = 365 * 86_400 * _SECOND_US
+# Splits a rule such as "in [a, b]" into its operator and its values. The operator is empty for a rule such as "> 3".
+_RULE = re.compile(r"^\s*(==|!=|not\s+in\b|in\b|)\s*\[?(.*?)\]?\s*$")
 
 
 def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
@@ -58,7 +64,6 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
     }
     data = draft.sections["source"]
     notes = list(draft.notes)
-    draft = replace(draft, sections=sections, reasons=reasons, notes=notes)
 
     if draft.newest_us is not None and "explode" not in sections:
         # The history ends before `until`, so the default would skip the events at its newest time.
@@ -74,6 +79,7 @@ def make_closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft
                 )
             )
 
+    draft = replace(draft, sections=sections, reasons=reasons, notes=notes)
     if draft.label is None:
         return _make_online_recommender(draft, data, window, now_us)
     return _add_label_join(_without_reserved_features(draft), draft.label, window)
@@ -103,17 +109,20 @@ def _add_label_join(draft: Draft, inferred: Label, window: str) -> Draft:
     notes = list(draft.notes)
 
     label, joined, explanation = _label_and_join_config(inferred, window)
+    # With `value`, the label is a number that the feedback carries. Otherwise, any feedback makes a positive.
+    copies_value = "value" in joined
     # Feedback without an action is a click.
-    is_click = "value" not in joined and has_outcome_name(inferred.column, LABELS | _CLICKS)
+    is_click = not copies_value and has_outcome_name(inferred.column, LABELS | _CLICKS)
     joined = {"action": "click" if is_click else label["column"], **joined}
     join: dict[str, Any] = {"labels": {label["column"]: joined}}
     train = {key: value for key, value in sections.get("train", {}).items() if key != "metrics"}
     reasons["join"] = explanation
-    if "value" in joined:
+    if copies_value:
         train["max_unusable"] = None
         reasons["train"] = "impressions without feedback have no label, and are skipped"
 
-    if "stages" not in sections:
+    has_history = "stages" in sections
+    if not has_history:
         why = "lists slates" if inferred.explode else "has no dates"
         notes.append(
             Note(
@@ -125,7 +134,7 @@ def _add_label_join(draft: Draft, inferred: Label, window: str) -> Draft:
         for key in ("explode", "event_time", "label"):
             sections.pop(key, None)
             reasons.pop(key, None)
-        if "value" not in joined:
+        if not copies_value:
             label = {"column": label["column"], "loss": "fake_negative_weighted"}
             join["policy"] = "fake_negatives"
             reasons["join"] = f"train at once; feedback counts for {window}"
@@ -142,20 +151,14 @@ def _add_label_join(draft: Draft, inferred: Label, window: str) -> Draft:
     return replace(draft, sections=sections, reasons=reasons, notes=notes)
 
 
-def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, now_us: int) -> Draft:
-    """Make a recommender a feed, or train it on events alone if its columns clash with a feed's.
-
-    data: The `source` section of the profiled file.
-    """
+def _start_without_dates(draft: Draft, data: dict[str, Any], now_us: int) -> Draft:
+    """Make a recommender whose data has no dates start from its list of items, if it has one, or else untrained."""
     sections = dict(draft.sections)
     reasons = dict(draft.reasons)
     notes = list(draft.notes)
-    stages = dict(sections.get("stages", {}))
-    serve = _SERVE | sections.get("serve", {})
 
-    # Without dated events, the list of items is the only history.
-    if draft.newest_us is None and stages:
-        items = stages.pop("items", data)
+    if stages := dict(sections.get("stages", {})):
+        items = stages.pop("items", data)  # without `items`, the data itself lists the items
         sections["stages"] = {
             "history": items,
             "catalog": True,
@@ -163,9 +166,10 @@ def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, no
         } | stages
         sections["event_time"] = {"column": TIME, "unit": "us"}
         reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
-    elif draft.newest_us is None:
+    else:
         del sections["event_time"], reasons["event_time"]
-    if draft.newest_us is None and not draft.is_catalog:
+
+    if not draft.is_catalog:
         notes.append(
             Note(
                 NoteKind.LIMITATION,
@@ -173,8 +177,22 @@ def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, no
                 f"JSON lines and run `trilith events append FILE --stream {_STREAM}`",
             )
         )
+    return replace(draft, sections=sections, reasons=reasons, notes=notes)
 
+
+def _make_online_recommender(draft: Draft, data: dict[str, Any], window: str, now_us: int) -> Draft:
+    """Make a recommender a feed, or train it on events alone if its columns clash with a feed's.
+
+    data: The `source` section of the profiled file.
+    """
     taken = _feed_reserved_columns(draft)
+    if draft.newest_us is None:
+        draft = _start_without_dates(draft, data, now_us)
+
+    sections = dict(draft.sections)
+    reasons = dict(draft.reasons)
+    notes = list(draft.notes)
+    serve = _SERVE | sections.get("serve", {})
     if not taken:
         sections |= {
             "label": {"column": _CLICK},
@@ -223,12 +241,13 @@ def _feed_reserved_columns(draft: Draft) -> list[str]:
     event = draft.sections["model"].get("event")
     time = draft.sections.get("event_time", {})
     used = {*(feature.column for feature in draft.features), event, time.get("column")} - {TIME}
-    logged = {*RESERVED, ITEM} - {draft.item}
+    overwritten = {*RESERVED, ITEM} - {draft.item}  # by the impression log
     # These columns mark a record as an impression or as feedback, even if no feature reads them.
     marks = {_CLICK, POSITION, REQUEST, ACTION} - {event}
     if draft.is_catalog:
         marks &= used
-    return sorted((logged & used) | (marks & {*draft.sample.records.schema.names}))
+    in_data = {*draft.sample.records.schema.names}
+    return sorted((overwritten & used) | (marks & in_data))
 
 
 def _format_date(time_us: int) -> str:
@@ -244,18 +263,20 @@ def _label_and_join_config(
         raise InitError(f"the impression log reserves the name {label['column']}; rename the label")
     waits = f"each impression waits {window} for feedback"
 
-    # Split a rule such as "in [a, b]" into its operator and its values.
     rule = label.get("positive_if", "")
-    operator, values = re.findall(r"^\s*(==|!=|not\s+in\b|in\b|)\s*\[?(.*?)\]?\s*$", rule)[0]
+    operator, values = _RULE.findall(rule)[0]
     # The joiner writes 1 or 0, unless `value` makes it copy the feedback's number. The number is needed for a numeric
     # label, and for a rule such as ">= 4", which would misread 1 and 0.
-    is_numeric = inferred.column.numbers is not None and values != '""'
+    tests_emptiness = values == '""'
+    is_numeric = inferred.column.numbers is not None and not tests_emptiness
     fits_ones_and_zeros = rule.replace(" ", "") in ("", ">0", "==1")
     if not inferred.is_binary or (is_numeric and not fits_ones_and_zeros):
         return label, {"window": window, "value": "last"}, f"{waits} with a value"
-    if operator and not is_numeric:  # the joiner writes 1 and 0
-        is_listed = operator in ("==", "in")
-        label["positive_if"] = f"in [{values}, 1]" if is_listed else f"not in [{values}, 0]"
+
+    # A rule for strings must also accept the joiner's 1 and reject its 0, so "== yes" becomes "in [yes, 1]".
+    if operator and not is_numeric:
+        lists_positives = operator in ("==", "in")
+        label["positive_if"] = f"in [{values}, 1]" if lists_positives else f"not in [{values}, 0]"
     return label, {"window": window}, waits
 
 
@@ -284,8 +305,8 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
     stream = f"events/{_STREAM}"
     columns = {feature.entry["name"]: feature.column for feature in draft.features}
     user = {columns[model["user"]]: "USER"}
-    new = {columns[model["item"]]: "ITEM"}
-    event = user | new
+    new_item = {columns[model["item"]]: "ITEM"}
+    event = user | new_item
     if "event" in model:
         event[model["event"]] = max(model["weights"], key=model["weights"].get)
     if "join" in draft.sections:
@@ -293,7 +314,7 @@ def example_commands(draft: Draft) -> list[tuple[str, str, str]]:
         return [
             ("request", "Request a slate", curl_command("recommend", {"context": user, "k": 10})),
             ("click", "Send a click", curl_command("feedback", click)),
-            ("new item", "Add an item", curl_command(stream, new)),
+            ("new item", "Add an item", curl_command(stream, new_item)),
             ("event", "Send an event from outside the feed", curl_command(stream, event)),
         ]
 

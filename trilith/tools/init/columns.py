@@ -29,10 +29,14 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
     from trilith.model.columns.arrow import Column
 
+# Finds the words of a name, such as HTML, Page and 2 in HTMLPage_2. The last branch takes letters beyond ASCII.
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
+# The start of an object or a Python dictionary, such as {"a": or {12: .
 _OBJECT = re.compile(r"""\{\s*("[^"]*"|'[^']*'|\d+(?=: ))\s*:""")
+# A list entry such as sports:0.7, with the ID and the number as groups. A time such as 10:30 looks alike.
 _PAIR = re.compile(WEIGHTED_ID)
 _CLOCK = re.compile(r"(.*[ T])?[012]?\d:[0-5]\d($|[-:])")
+# Only this many of the first records are split into lists.
 _LISTS_SAMPLED = 3_000
 _MISSING = frozenset(USUAL)
 # Strings that mean a missing value among numbers, in addition to the defaults.
@@ -45,6 +49,7 @@ _STRAY_SHARE = 0.02
 # The first values or lists of a column suffice to recognize its format.
 _PROBED_VALUES = 200
 _PROBED_LISTS = 500
+_PROBED_OBJECTS = 9
 # A column holds strings if more than this share of the probed values are not numbers. Fewer may mark missing values.
 _STRING_SHARE = 0.7
 # In ID:NUMBER entries, the number varies if IDs recur with another number in more than this share of the cases.
@@ -88,6 +93,7 @@ _ENGLISH = {
     }.items()
     for word in words.split()
 }
+# Splits a compound such as Kundennummer into its two words.
 _COMPOUND = re.compile(f"(?i)({'|'.join(_ENGLISH)})(nummer|nr|id|name|naam)")
 
 
@@ -98,6 +104,9 @@ class ColumnProfile:
     present: For each record, whether it has a value.
     codes: For each record, the index of its value in `values`, or -1 if the value is missing.
     words: The words of the column's name, in lower case.
+    is_typed_list, is_typed_number: Whether Arrow's type is a list, or an integer or a float.
+    is_nested: Whether Arrow's type is nested but no list, such as a struct or a map.
+    has_objects: Whether the column is nested in that way, or has strings such as '{"a": 1}'.
     """
 
     def __init__(self, name: str, column: Column) -> None:
@@ -118,7 +127,7 @@ class ColumnProfile:
         renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
         self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
         self.values = list(compress(distinct, is_value.tolist()))
-        self.has_objects = self.is_nested or any(map(_OBJECT.match, self.values[:9]))
+        self.has_objects = self.is_nested or any(map(_OBJECT.match, self.values[:_PROBED_OBJECTS]))
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
 
@@ -141,7 +150,10 @@ class ColumnProfile:
         return not words.isdisjoint(self.words)
 
     def has_name_in(self, words: frozenset[str]) -> bool:
-        """Return whether the name is one of `words`, alone or with a suffix as in user_id."""
+        """Return whether the name is one of `words`, alone or with a suffix as in user_id.
+
+        Other words may precede it only if the name ends with id. So buyer_user_id matches "user", and power_user does not.
+        """
         stem = [word for word in self.words if word not in ("id", "ids", "name", "key", "idx")]
         return bool(stem) and stem[-1] in words and (len(stem) == 1 or self.words[-1] == "id")
 
@@ -152,7 +164,7 @@ class ColumnProfile:
 
     @cached_property
     def missing_markers(self) -> list[str]:
-        """The values such as "?" that a numeric column uses for a missing number."""
+        """The values such as "?" that a numeric column uses for a missing number, except the default marker "NA"."""
         if self.is_typed_number:
             return []
         return [
@@ -178,9 +190,8 @@ class ColumnProfile:
             return None
 
         # The code -1 reads the appended NaN.
-        by_record: F64 = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)[
-            self.codes
-        ]
+        by_code = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)
+        by_record: F64 = by_code[self.codes]
         return by_record
 
     @cached_property
@@ -219,6 +230,7 @@ class ColumnProfile:
 
     @property
     def is_list(self) -> bool:
+        """Whether the values are lists in any form: typed, printed with brackets, or joined by a separator."""
         return self.is_typed_list or self.is_stringified_list or self.separator is not None
 
     @property
@@ -242,7 +254,8 @@ class ColumnProfile:
         if all(row.count(most_common) < 2 for row in rows):
             return None
 
-        # Along a row, a step is 1 where a run of the value begins, and -1 where it ends.
+        # Along a row, a step is 1 where a run of the value begins, and -1 where it ends. Padding at the back never
+        # ends within a row, and padding at the front never begins within one.
         steps = np.diff((np.array(rows) == most_common).astype(np.int8))
         is_at_one_end = steps.min() >= 0 or steps.max() <= 0
         return most_common if is_at_one_end else None
@@ -254,7 +267,7 @@ class ColumnProfile:
 
     @cached_property
     def lists(self) -> list[list[str]]:
-        """The first records' values as lists of strings. A single value is a list of one."""
+        """The first records' values as lists of strings. A single value is a list of one, and a missing value is empty."""
         head = self.column.slice(0, _LISTS_SAMPLED)
         head = expand_maps(head) if self.has_objects else head
         parts = None if is_list(head.type) else split_values(as_strings(head)[0], self.separator)
@@ -265,18 +278,23 @@ class ColumnProfile:
 
 
 def are_weights(pairs: Sequence[Sequence[str]], column: ColumnProfile, *, is_likely: bool) -> bool:
-    """Return whether the numbers that are paired with a column's IDs are scores or counts, not IDs or times."""
+    """Return whether the numbers that are paired with a column's IDs are scores or counts, not IDs or times.
+
+    pairs: The ID and the number of each list entry, as strings.
+    is_likely: Whether other evidence, such as a name, suggests weights, so that integers need not look like counts.
+    """
     numbers = parse_numbers(pa.array([number for _, number in pairs], pa.string())).values
-    ids = len({name for name, _ in pairs})
+    distinct_ids = len({name for name, _ in pairs})
 
     # A count varies for one ID, unlike its category, and is mostly small, unlike a code.
-    # The left side counts each ID's distinct numbers beyond its first. The minimum bounds the number of IDs that
-    # recur.
-    varies = len({*pairs}) - ids > _VARYING_SHARE * min(ids, len(pairs) - ids)
+    extra_numbers = len({*pairs}) - distinct_ids  # each ID's distinct numbers beyond its first
+    most_recurring_ids = min(distinct_ids, len(pairs) - distinct_ids)
+    varies = extra_numbers > _VARYING_SHARE * most_recurring_ids
     are_counts = is_likely or (
         varies and np.median(numbers) <= max(_SMALL_COUNT, numbers.max() / _COUNT_MAX_TO_MEDIAN)
     )
-    are_fields = ids <= max(map(len, column.lists))  # as in os:1|site:3
+    # If one list can hold all the IDs, they are the names of fields, as in os:1|site:3.
+    are_fields = distinct_ids <= max(map(len, column.lists))
     are_scores = any("." in number for _, number in pairs)
     are_below_timestamps = (np.abs(numbers) < _SMALLEST_TIMESTAMP).all()
     return bool(are_below_timestamps and (are_scores or (are_counts and not are_fields)))
@@ -292,7 +310,7 @@ def _to_strings(column: Column) -> Any:
 
 
 def profile_columns(records: pa.RecordBatch) -> dict[str, ColumnProfile]:
-    """Return the profile of each column. An object is replaced by its members."""
+    """Return the profile of each column. An object is left out if its members have columns, such as user.id."""
     names = records.schema.names
     parents = {name.rpartition(".")[0] for name in names}
     return {

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 
 
 def _draft_one_table(tables: Sequence[str], options: Options) -> Draft:
-    """Draft a job from the largest table, or else from the fullest list of items. Raises InitError."""
+    """Draft a job from the first table, which is the largest. Raises InitError.
+
+    If that fails, take the list of items with the most features among the other tables.
+    """
     try:
         return replace(draft_job(tables[0], options), data=tables[0])
     except InitError:
@@ -49,6 +52,7 @@ def _draft_one_table(tables: Sequence[str], options: Options) -> Draft:
 
 
 def _note_unused(draft: Draft, tables: Sequence[str]) -> Draft:
+    """Add a note for each table that is neither the draft's data nor its catalog."""
     used = draft.data, draft.sections.get("stages", {}).get("items", {}).get("path")
     advice = "to choose the files, give LOG --catalog FILE"
     notes = [
@@ -91,6 +95,7 @@ def _draft_feed_from_tables(tables: list[str], options: Options) -> Draft | None
     if len(tables) <= 1:
         return None
 
+    # Prefer a log with its catalog, and otherwise try a single table.
     with suppress(NoIdsError):
         draft = draft_with_catalog(tables, tables, options)
         columns = draft.sample.columns.values()
@@ -106,7 +111,10 @@ def _draft_feed_from_tables(tables: list[str], options: Options) -> Draft | None
 
 
 def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -> Draft:
-    """Draft a job that predicts the sample's label, or a recommender if it has none."""
+    """Draft a job that predicts the sample's label, or a recommender if it has none.
+
+    may_list_items: Whether the sample could also be a list of items, which then gets a note.
+    """
     are_named = sample.source.get("header", True) or options.source.columns is not None
     if options.wants_recommender:
         return RecommenderDrafter(sample, options).build_draft(are_named=are_named)

@@ -48,6 +48,8 @@ class Options:
     weight: The column of example weights. weights: A recommender's weights by type of event.
     online: Whether the job will serve, and so may start from a list of items.
     catalog: The list of items that goes with a log. available: The stock column, or "none".
+    export, parent: A catalog's export format, and its column that links a variant to its product.
+    hidden, sold_out: The rules that withdraw a catalog's items, each as COLUMN=VALUE.
     """
 
     source: FormatOptions = field(default_factory=FormatOptions)
@@ -122,7 +124,10 @@ class Draft:
 
 
 class Drafter:
-    """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
+    """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model.
+
+    `_train` is the section `train`, and `_times` has every column that parses as times.
+    """
 
     def __init__(self, sample: Sample, options: Options) -> None:
         self._sample = sample
@@ -187,7 +192,7 @@ class Drafter:
         time_format = self._options.time_format
         if name is None and time_format is None:
             return guess
-        if name == "none" and name not in self._columns:
+        if name == "none" and name not in self._columns:  # a column may be called none
             return None
         if not name and guess is not None:
             name = guess.column.name
@@ -219,14 +224,17 @@ class Drafter:
         self._reasons["event_time"] = reason
 
         if time.span_us > _SHORT_LOG_US:
+            # Take a day, a week or a month, whichever is the first to give few enough windows.
             fitting = [days for days in (1, 7) if time.span_us < _MOST_WINDOWS * days * DAY_US]
             self._train["metrics"] = {"window": f"{min(fitting, default=30)}d"}
-        self._set_max_unusable(1 - len(time.valid_times_us) / len(time.us), "event time")
+        invalid_share = 1 - len(time.valid_times_us) / len(time.us)
+        self._set_max_unusable(invalid_share, "event time")
 
     def _set_missing(self, markers: set[str]) -> None:
         """List the markers of missing values, along with the default ones, which the list replaces."""
         if not markers:
             return
+        # By default, "NA" is missing among numbers only, so USUAL does not list it.
         if any(
             column.numbers is not None and "NA" in column.values
             for column in self._columns.values()
@@ -251,6 +259,7 @@ class Drafter:
 
     @cached_property
     def _kept(self) -> set[str]:
+        """The columns that must become features, because --keep or --kind names them."""
         return {self._find_column(name, "--keep") for name in self._options.keep}.union(self._kinds)
 
     @cached_property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 HOUR_US = 3_600_000_000
 DAY_US = 24 * HOUR_US
+# Words in column names. _STAMPS nearly prove a time, _TIMES suggest one, and _EVENTS suggest the event's own time.
 _STAMPS = word_set("timestamp ts datetime")
 _TIMES = _STAMPS | word_set("time date at hour day dt t when epoch unix known start created")
 _EVENTS = _STAMPS | word_set("event shown impression request served")
@@ -37,7 +38,9 @@ _OTHER_TIMES = word_set(
     "expires expiry last first known label labeled attributed conversion converted end ended updated "
     "resolved closed"
 )
+# The start of a date that needs a pattern, such as 31/12/2024 or March 5.
 _DATE_START = re.compile(r"\s*(\d\d?[-/. ]|[A-Za-z]{3,9} \d)")
+# The event time may be missing or invalid in this share of the records.
 _MOST_INVALID_SHARE = 0.1
 # A spreadsheet stores a date as days since 1900. These are the years 1987 and 2050, and a span of 19 years.
 _FIRST_EXCEL_DAY = 32_000
@@ -137,7 +140,12 @@ def parse_times(
 def time_problem(
     column: ColumnProfile, times: TimeColumn | None, *, is_complete: bool
 ) -> str | None:
-    """Return why a column cannot be the event time, although its name or its values suggest times."""
+    """Return why a column cannot be the event time, although its name or its values suggest times.
+
+    times: The result of parse_times(). is_complete: Whether the sample has all records.
+
+    The result is None for usable times, and also for a column that does not resemble times at all.
+    """
     if times is None:
         has_time_name = (_STAMPS | {"date"}).intersection(column.words[-1:])
         if has_time_name and column.values:
@@ -155,24 +163,25 @@ def time_problem(
 
 def choose_event_time(usable: Sequence[TimeColumn]) -> TimeColumn | None:
     """Return the column that most likely holds the time of the records' events, if there is any."""
-    most = max((len(candidate.column.values) for candidate in usable), default=0)
+    most_distinct = max((len(candidate.column.values) for candidate in usable), default=0)
 
-    # The criteria are in order of importance.
-    return max(
-        usable,
-        key=lambda candidate: (
-            not candidate.column.name_has_any_word(_OTHER_TIMES),
+    def criteria(candidate: TimeColumn) -> tuple[Any, ...]:
+        """Return the criteria in order of importance. Larger values are better."""
+        column = candidate.column
+        is_not_coarse = len(column.values) > _COARSE_SHARE * most_distinct
+        is_nearly_finest = len(column.values) > _FINE_SHARE * most_distinct
+        earliness = -np.median(candidate.valid_times_us)  # a label becomes known after its event
+        return (
+            not column.name_has_any_word(_OTHER_TIMES),
             candidate.has_calendar_dates,
-            len(candidate.column.values)
-            > _COARSE_SHARE * most,  # not far coarser than the finest time
-            candidate.column.name_has_any_word(_EVENTS),
+            is_not_coarse,
+            column.name_has_any_word(_EVENTS),
             candidate.is_ordered,
-            len(candidate.column.values) > _FINE_SHARE * most,  # about as fine
-            # A label becomes known after its event.
-            -np.median(candidate.valid_times_us),
-        ),
-        default=None,
-    )
+            is_nearly_finest,
+            earliness,
+        )
+
+    return max(usable, key=criteria, default=None)
 
 
 def describe_ambiguity(first: str, other: str) -> str:
@@ -180,7 +189,10 @@ def describe_ambiguity(first: str, other: str) -> str:
 
 
 def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool:
-    """Return whether any file is out of time order. Large files may be slightly out of order."""
+    """Return whether any file is out of time order. `file_of` has the number of each record's file.
+
+    Data that is too large to be sampled completely may be slightly out of order.
+    """
     tolerance_us = 0 if is_complete else HOUR_US
     tolerated_records = 0 if is_complete else _LATE_SHARE * len(file_of)
 
@@ -201,8 +213,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if column.is_id and not is_certain:
         return []
 
-    # Numbers are tried only if the name or the values suggest times. DIGIT_PATTERNS has the formats of dates that are
-    # written as digits alone, by their length.
+    # Numbers are tried only if the name or the values suggest times.
     steps = np.diff(numbers[~np.isnan(numbers)])
     is_rising = len(steps) > 0 and bool((steps >= 0).mean() > _RISING_SHARE)
     low, high = np.nanquantile(numbers, _RANGE_QUANTILES)
@@ -210,6 +221,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if not is_named and not _looks_like_unix_time(column, low, high, is_rising=is_rising):
         return []
 
+    # DIGIT_PATTERNS has the formats of dates that are written as digits alone, by their length.
     formats = ["auto", *DIGIT_PATTERNS.get(len(column.values[0]), ())]
     is_stamp = is_certain or column.name_has_any_word(_STAMPS)
     # Other names, such as response_time, may be those of durations.
@@ -220,7 +232,7 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if are_excel_days and (is_stamp or has_date_name or is_rising):
         formats.append("excel")
     if is_stamp or (column.words == ("time",) and is_rising):
-        formats.append("s")
+        formats.append("s")  # seconds since the log began
     return formats
 
 

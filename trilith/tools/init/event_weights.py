@@ -40,6 +40,7 @@ def default_event_weight(event_type: str) -> EventWeight:
     without_camel_case = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", event_type)
     words = re.findall(r"[a-z]+", without_camel_case.lower())
 
+    # The joined words are tried too, so that ThumbsDown matches thumbsdown.
     def matching_words(stems: frozenset[str], prefix: str = "") -> set[str]:
         pattern = re.compile(f"{prefix}({'|'.join(stems)}){_ENDING}")
         return {word for word in [*words, "".join(words)] if pattern.fullmatch(word)}

@@ -20,11 +20,16 @@ if TYPE_CHECKING:
 _ITEM_TTL = "90d"
 # A column describes the item if it varies less than this much within items, relative to all records.
 _WITHIN_ITEMS = 0.1
+# The test needs at least this many records that would differ from their item's first record by chance.
 _FEWEST_REPEATS = 20
 
 
 def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
-    """Return a closed loop with a label that shows `places` items. It is a bandit, if the model and features allow."""
+    """Make a closed loop that has a label show `places` items for each request, and explore.
+
+    The job becomes a bandit if its label and features allow. Otherwise, it explores by the model's uncertainty, or
+    gets a note if the model estimates none.
+    """
     assert draft.label is not None  # noqa: S101  # a recommender logs no impressions
     sections = dict(draft.sections)
     reasons = dict(draft.reasons)
@@ -53,7 +58,7 @@ def add_exploration(draft: Draft, options: Options, places: int) -> Draft:
         reasons["bandit"] = "explore, and learn the best items for each context"
         expiring = replace(item, entry=item.entry | {"ttl": _ITEM_TTL})
         features = [expiring if feature is item else feature for feature in features]
-    elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:
+    elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:  # it trains one example at a time
         serve["uncertainty"] = True
         reasons["serve.uncertainty"] = "requests with `places` explore"
     else:
@@ -80,7 +85,11 @@ def request_body(draft: Draft) -> dict[str, Any]:
 
 
 def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
-    """Return the features with the position that the server logs."""
+    """Return the features with the position that the server logs, and append any caveat to `notes`.
+
+    Only a feature for a position has `in_requests`, the value that requests use for it. The inferred value is the
+    lowest position in the data.
+    """
     has_history = "stages" in draft.sections
     positions = [feature for feature in draft.features if feature.column == POSITION]
     for feature in positions:
@@ -93,7 +102,7 @@ def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
                 )
             )
             return list(draft.features)
-        if has_history and feature.entry.get("in_requests"):
+        if has_history and feature.entry.get("in_requests", 0) != 0:
             notes.append(
                 Note(
                     NoteKind.LIMITATION,
@@ -123,15 +132,15 @@ def _is_item_feature(feature: Feature, draft: Draft) -> bool:
 
 def is_item_attribute(column: ColumnProfile, item: ColumnProfile) -> bool:
     """Return whether the records show that a column has about one value for each item."""
-    values = column.codes
-    items = item.codes
-    if column.is_typed_list:
-        values = np.unique([str(values) for values in column.lists], return_inverse=True)[1]
-    _, first_rows, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)
+    codes = column.codes
+    if column.is_typed_list:  # `lists` covers only the first records
+        codes = np.unique([str(entries) for entries in column.lists], return_inverse=True)[1]
+    items = item.codes[: len(codes)]
+    _, first_rows, item_of_row = np.unique(items, return_index=True, return_inverse=True)
 
     # Two random records differ with the probability 1 - Σ share². So this many of the later records
     # would differ from their item's first record by chance.
-    shares = np.bincount(values + 1) / len(values)  # the code of a missing value is -1
-    expected = (len(values) - len(first_rows)) * (1 - np.sum(shares**2))
-    differing = np.count_nonzero(values != values[first_rows][groups])
+    shares = np.bincount(codes + 1) / len(codes)  # the code of a missing value is -1
+    expected = (len(codes) - len(first_rows)) * (1 - np.sum(shares**2))
+    differing = np.count_nonzero(codes != codes[first_rows][item_of_row])
     return bool(expected >= _FEWEST_REPEATS and differing < _WITHIN_ITEMS * expected)

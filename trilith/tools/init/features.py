@@ -2,6 +2,15 @@
 
 A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
 `present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+`amounts` is like `numbers`, but also reads values with a unit, such as "74 kW", for which `number_format` is set.
+
+A profile also describes the form of the values:
+
+    is_typed_list: Arrow's type is a list.
+    is_list: The values are typed lists, or strings such as "['a', 'b']" (`is_stringified_list`) or "a|b".
+    is_nested: Arrow's type is nested but no list, such as a struct or a map.
+    has_objects: The column is nested, or has strings such as '{"a": 1}'.
+    lists, entries: The first records as lists of strings, and the first lists' strings in one flat list.
 """
 
 from __future__ import annotations
@@ -34,9 +43,11 @@ MEASURES = word_set(
     "year price cost rating ratings stars score runtime pages votes reviews discount stock grams width date time "
     "min max timestamp at qty quantity preis prix precio prezzo prijs cena цена age count minutes duration weight"
 )
+# Integers with at most this many distinct values may be the levels of a category.
 _FEW = 24
 # A column with fewer values than this may be distinct by chance.
 _FEWEST_ROW_IDS = 10
+# A column with a longer name gets a feature with a shortened name.
 _LONGEST_NAME = 100
 # A time feature needs an effect that is clearly beyond chance, and large enough to matter.
 _LEAST_Z_SCORE = 5
@@ -95,18 +106,18 @@ class _KindChoice(NamedTuple):
 
 def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
     """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
-    kind = column.type
-    if is_list(kind):
+    arrow_type = column.type
+    if is_list(arrow_type):
         sizes = np.diff(as_lists(to_simplest_type(column)).offsets)
         size = int(sizes.max(initial=1))
         have_one_size = (sizes == size).sum() >= _FULL_VECTOR_SHARE * (sizes > 0).sum()
-        if pt.is_floating(kind.value_type) and have_one_size:
+        if pt.is_floating(arrow_type.value_type) and have_one_size:
             return {"kind": "vector", "size": size}, True
         return {"kind": "multi_valued"}, True
-    if pt.is_floating(kind) or pt.is_decimal(kind):
+    if pt.is_floating(arrow_type) or pt.is_decimal(arrow_type):
         fractions, _ = np.modf(parse_numbers(column).values)
         return {"kind": "numeric"}, bool(np.nan_to_num(fractions).any())
-    return {"kind": "categorical"}, pt.is_dictionary(kind)
+    return {"kind": "categorical"}, pt.is_dictionary(arrow_type)
 
 
 def exclusion_reason_by_name(name: str) -> str | None:
@@ -127,8 +138,9 @@ def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedC
         if any(column.lists):
             return None
         return ExcludedColumn(name, Exclusion.UNREADABLE, "it has no plain values")
-    is_binary = pt.is_binary(column.column.type)
-    if is_binary and 2 * column.present.sum() < len(column.column.drop_null()):
+    # A value is not `present` if its bytes cannot be decoded.
+    has_bytes = pt.is_binary(column.column.type)
+    if has_bytes and 2 * column.present.sum() < len(column.column.drop_null()):
         return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds bytes that are not text")
 
     if not column.values:
@@ -165,7 +177,11 @@ def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
 def infer_features(
     column: ColumnProfile, taken: Container[str], labels: F64 | None, *, may_recur: bool = False
 ) -> list[Feature]:
-    """Return a column's features. Integers get each kind of supported_kinds(). `taken` has the names in use."""
+    """Return a column's features: usually one, but two for integers that act both as IDs and as quantities.
+
+    taken: The names in use. labels: Each record's label, if known.
+    may_recur: Whether the sample may be the start of a stream, and so cannot rule out a kind by lack of evidence.
+    """
     feature = infer_feature(column)
     if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
         return [feature]
@@ -220,14 +236,17 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
 def _list_settings(column: ColumnProfile, kind: str) -> dict[str, str]:
     """Return the separator and the weights of a list. The kind `weights` is a weighted `multi_valued`."""
     settings = {}
+    # A CSV file needs a separator for every list feature, even if its values need no splitting.
     if column.has_objects and not column.is_nested:
-        # A CSV file needs a separator even for maps, and it must not split their keys.
+        # For maps such as '{"a": 1}', the separator must not occur in a key. \x1f is ASCII's unit separator.
         settings["separator"] = "\x1f" if "|" in "".join(column.values) else "|"
     elif not (column.is_typed_list or column.is_nested):
-        # A CSV file needs a separator even for quoted values, which a comma could split.
+        # Strings such as "a;b" have their own separator. "['a', 'b']" gets a bar, because a comma could split its
+        # quoted values, and a text such as "red shoes" gets a space.
         default = "|" if column.is_list else " "
         settings["separator"] = column.separator or default
 
+    # A plain list needs fractions, as in sports:0.7, because an entry such as brand:17 may be one ID.
     may_have_weights = kind == "sequence" or column.has_objects or "." in "".join(column.entries)
     if kind == "weights":
         settings |= {"kind": "multi_valued", "weights": column.name}
@@ -280,6 +299,7 @@ def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
 
 
 def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | None:
+    """Return the kind of a numeric column, or None for integers that may be IDs or quantities."""
     distinct = f"{len(column.values):,} values"
     typed, is_decided = kind_from_type(column.column)
     has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:_PROBED_VALUES]))
@@ -293,8 +313,10 @@ def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | N
         return _KindChoice("categorical", f"hashed IDs, {distinct}")
 
     # A numeric feature would reject a level such as "5+", and adds nothing to a flag.
-    non_numbers = len(np.unique(column.codes[column.present & np.isnan(numbers)]))
-    has_levels = non_numbers > len(column.missing_markers) and len(column.values) <= _FEW
+    distinct_non_numbers = len(np.unique(column.codes[column.present & np.isnan(numbers)]))
+    # Markers of a missing number, such as "?", are among the non-numbers, but are no levels.
+    has_other_strings = distinct_non_numbers > len(column.missing_markers)
+    has_levels = has_other_strings and len(column.values) <= _FEW
     is_flag = len(column.values) <= 2
     if has_levels or is_flag:
         return _KindChoice("categorical", distinct, is_guess=typed["kind"] == "numeric")
@@ -302,6 +324,7 @@ def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | N
 
 
 def _guess_integer_kind(column: ColumnProfile) -> _KindChoice:
+    """Guess the kind of integers without labels. A numeric input holds only those below EXACT exactly."""
     if column.name_has_any_word(MEASURES):
         return _KindChoice("numeric", "quantities")
     if len(column.values) > _FEW and np.nanmedian(np.abs(np.asarray(column.amounts))) < EXACT:
@@ -311,6 +334,7 @@ def _guess_integer_kind(column: ColumnProfile) -> _KindChoice:
 
 
 def has_fractions(column: ColumnProfile) -> bool:
+    """Return whether all entries of a column's lists are numbers, and some have a decimal point."""
     is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in column.entries)
     return is_numeric and any("." in value for value in column.entries)
 

@@ -47,9 +47,8 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
 
     # Embeddings of rare values only add noise, and small numbers need them the least.
     largest = np.abs(values).max()
-    # This is the mean number of records per value below which the values count as rare.
-    needed_count = 20 if largest < _SMALL else 2
-    is_rare = counts.mean() < needed_count and largest < EXACT
+    least_records_per_value = 20 if largest < _SMALL else 2
+    is_rare = counts.mean() < least_records_per_value and largest < EXACT
     if may_recur or (labels is None and not is_rare):
         return ["categorical", "numeric"]
 
@@ -73,6 +72,7 @@ def _has_jumping_counts(counts: I64) -> bool:
     neighbor_mean = (counts[2:] + counts[:-2]) / 2
     # The squared difference over its variance for Poisson counts. By chance, its mean is about 1.
     jumps = (inner - neighbor_mean) ** 2 / (inner + neighbor_mean / 2)
+    # The sum must exceed twice its value by chance, by more than one jump can contribute.
     return bool(np.minimum(jumps, _LARGEST_JUMP).sum() > 2 * len(jumps) + _LARGEST_JUMP)
 
 
@@ -86,13 +86,14 @@ def _are_hashes(values: F64) -> bool:
     if are_round or not are_far_apart:
         return False
 
+    # The Kolmogorov-Smirnov test compares the sorted sizes with evenly spaced ones.
     distance = np.abs(sizes / largest - np.arange(1, count + 1) / count).max()
-    return bool(distance < 2 / np.sqrt(count))  # the Kolmogorov-Smirnov test
+    return bool(distance < 2 / np.sqrt(count))
 
 
 def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
     """Return whether the labels follow the order of the values, and whether single values add to that."""
-    known = np.isfinite(numbers + labels)
+    known = np.isfinite(numbers + labels)  # the sum is NaN if either is missing
     _, codes, counts = np.unique(numbers[known], return_inverse=True, return_counts=True)
     if len(counts) < _FEWEST_ORDERED_VALUES:
         return False, False
@@ -109,11 +110,13 @@ def _effects(numbers: F64, labels: F64) -> tuple[bool, bool]:
     neighbor_z = _z_score(effects[1:], effects[:-1])
     has_trend = max(monotonic_z, neighbor_z) > _DEVIATIONS
 
-    # Fit a polynomial of the rank, with one more degree for every six values, and test what it leaves.
+    # Fit a polynomial of the rank, with one more degree for every six values. `curve` is its mean residual for each
+    # value. Values have effects of their own if their group means still reduce the error that the curve leaves.
     degree = min(1 + len(counts) // 6, 5)
     powers = np.vander(ranks, degree + 1)
     curve = powers @ np.linalg.lstsq(powers * scale[:, None], effects, rcond=None)[0]
-    return has_trend, error_reduction(codes, residuals - curve[codes]) > 0
+    has_own_effects = error_reduction(codes, residuals - curve[codes]) > 0
+    return has_trend, has_own_effects
 
 
 def _z_score(first: F64, second: F64) -> float:

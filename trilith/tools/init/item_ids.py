@@ -23,9 +23,9 @@ HANDLE = ("handle",)
 PAGE_WORDS = word_set(
     "image images img thumbnail seo poster email tax taxable download button visible position allow allowed policy"
 )
-# A list of items may name a few of them twice.
+# Values count as distinct if this share of them is, because a list of items may name a few of them twice.
 _DISTINCT = 0.95
-# A column that is filled in fewer rows than this would lose items, so it is a last resort.
+# A column that is filled in less than this share of the rows would lose items, so it is a last resort.
 _FILLED = 0.9
 # A longer value is a text, not a name.
 _NAME_CHARS = 300
@@ -125,4 +125,5 @@ def varies_within_items(column: ColumnProfile, item: ColumnProfile) -> bool:
     rows = column.present & item.present
     # Each pair of an item and a value gets one number. With one value per item, there are as many pairs as items.
     item_value_pairs = np.unique(item.codes[rows] * len(column.values) + column.codes[rows])
-    return _DISTINCT * len(item_value_pairs) > len(np.unique(item.codes[rows]))
+    item_count = len(np.unique(item.codes[rows]))
+    return item_count < _DISTINCT * len(item_value_pairs)

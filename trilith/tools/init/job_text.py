@@ -20,9 +20,12 @@ if TYPE_CHECKING:
 
     from trilith.tools.init.drafter import Draft
 
+# The strings that need no quotes in YAML, unless they are keywords: names, paths and durations.
 _PLAIN = re.compile(r"[A-Za-z_/][\w./-]*|\.\./[\w./-]*|\d+[dhms]", re.ASCII)
 _KEYWORDS = frozenset({"true", "false", "null"})
+# Splits a name such as C12 into its stem and its final number, which has no leading zeros.
 _NUMBERED = re.compile(r"(.*?)([1-9]\d*|0)")
+# The sections of a job file in their order, with one tuple for each paragraph.
 _ORDER = (
     ("source", "stages", "event_time", "explode", "label", "weight", "missing"),
     ("features",),
@@ -31,7 +34,9 @@ _ORDER = (
     ("serve", "events", "join"),
     ("store",),
 )
+# Lines are padded to this many characters, so that their comments line up.
 _COMMENT_AT = 48
+# A section stays on one line if it is shorter than this, together with its comment.
 _WIDTH = 110
 
 # The job's name also names its store's folder, so a long file name is shortened.
@@ -42,6 +47,7 @@ _SHORTEST_RANGE = 3
 
 def job_name(data: str, folder: Path, *, online: bool) -> str:
     """Derive a job name from the path of its data. The name has no store in `folder` yet."""
+    # The stem is the last part of the path that has letters or digits, without its extensions.
     parts = [part.partition(".")[0] for part in PurePosixPath(redact_url(data)).parts]
     words = (
         re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-")[:_NAME_CHARS] for part in reversed(parts)
@@ -127,7 +133,8 @@ def group_numbered_features(features: Sequence[Feature]) -> Iterator[Feature]:
             continue
         stem, first = re.split(r"([1-9]\d*|0)$", run[0].entry["name"])[:2]
         last = int(first) + len(run) - 1
-        yield Feature(run[0].entry | {"name": f"{stem}{{{first}..{last}}}"}, f"{len(run)} columns")
+        name = stem + "{" + f"{first}..{last}" + "}"
+        yield Feature(run[0].entry | {"name": name}, f"{len(run)} columns")
 
 
 def excluded_column_lines(draft: Draft) -> list[str]:
@@ -154,14 +161,15 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
     """Format a section. `reasons` has its comment by `key`, and those of its members by `key.member`."""
     reason = reasons.get(key)
     member_reasons = {
-        name.partition(".")[2]: reason
-        for name, reason in reasons.items()
-        if name.startswith(f"{key}.")
+        path.partition(".")[2]: member_reason
+        for path, member_reason in reasons.items()
+        if path.startswith(f"{key}.")
     }
 
     line = f"{indent}{key}: {_to_yaml(value)}"
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
     if key == "of" and not is_short:  # the list of `pairs`, with three on each line
+        # Each row is a short list without its brackets.
         rows = (_to_yaml(value[start : start + 3])[1:-1] for start in range(0, len(value), 3))
         return [f"{indent}of: [", *(f"{indent}  {row}," for row in rows), f"{indent}  ]"]
     if (is_short and not member_reasons) or not isinstance(value, dict):
@@ -196,6 +204,7 @@ def _yaml_string(value: str) -> str:
         return value
     if value.isprintable():
         return "'" + value.replace("'", "''") + "'"
-    # JSON would escape an emoji as two surrogates, which YAML does not join.
+    # Use JSON's escapes, without its quotes. An emoji stays as it is, because JSON would escape it as two surrogates,
+    # which YAML does not join.
     escaped = (json.dumps(char, ensure_ascii=ord(char) <= 0xFFFF)[1:-1] for char in value)
     return f'"{"".join(escaped)}"'

@@ -1,7 +1,12 @@
 """Choose the label column, and infer how its values become labels.
 
 A record is a *slate* if it lists several shown items. The job's `explode` section then splits it into one example per
-item. Its `columns` maps each new column to the list that supplies it, with the shown items first.
+item. Its `columns` maps each new column to the list that supplies it, with the shown items first. A slate's labels
+have one of three forms:
+
+    shown="N1-0 N2-1"               Each item ends with its label (`label_after`).
+    shown="N1 N2", clicked="0 1"    Another list has a label for each item.
+    shown="N1 N2", clicked="N2"     Another list has the positive items (`positive_in`).
 
 A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
 `present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
@@ -25,13 +30,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
     from trilith.tools.init.columns import ColumnProfile
 
+# Words in the names of label columns, from the most to the least certain, and the affixes that such a name may have.
 LABELS = word_set("label labels target y outcome reward class")
 ACTIONS = word_set(
     "click clicked clk isclick like liked purchase purchased bought buy converted conversion attributed "
     "ordered booked watched installed churn churned engaged"
 )
 RATINGS = word_set("rating ratings stars overall")
-_PREFIXES = word_set("is has was did flag ids id item items article articles")
+_AFFIXES = word_set("is has was did flag ids id item items article articles")
+# The values that mean a positive label, and those that mean a negative one.
 _POSITIVE = ACTIONS | word_set(
     "yes y true t 1 on positive pos good up success won accepted cart addtocart add_to_cart transaction "
     "order fav install ja oui si"
@@ -42,6 +49,7 @@ NEGATIVE = word_set(
 )
 _NEGATED = re.compile(r"(no|not|non|un)[ _-]")
 _LABELED_ITEM = re.compile(r".+([-:])[01]")
+# A column with more distinct values than this holds neither classes nor ratings.
 _MOST_CLASSES = 21
 # A few stray values do not change the kind of label, so a rule needs to fit only this share.
 _NEARLY_ALL = 0.98
@@ -145,6 +153,7 @@ def _columns_with_label_values(
     if slates:
         return slates
 
+    # Without a header, any flag may be the label. With one, a flag must be the only one, and the first or last column.
     first_or_last = [flag for flag in flags if flag in (columns[0], columns[-1])]
     if not are_named:
         return first_or_last or flags
@@ -153,7 +162,7 @@ def _columns_with_label_values(
 
 def has_outcome_name(column: ColumnProfile, words: frozenset[str]) -> bool:
     """Return whether a column's name is one of `words`, apart from an affix as in is_click."""
-    stem = [word for word in column.words if word not in _PREFIXES]
+    stem = [word for word in column.words if word not in _AFFIXES]
     return len(stem) == 1 and stem[0] in words
 
 
@@ -220,6 +229,7 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
     highest = values[-1]
     is_rating = _is_rating(column, values)
 
+    # A column without zeros may leave its negatives empty, and have a constant or an amount for its positives.
     is_marker = len(values) == 1 and empty_share > _OFTEN_EMPTY
     is_sparse_amount = empty_share > 0.5 and not is_rating
     if lowest > 0 and (is_marker or is_sparse_amount):
@@ -235,7 +245,8 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
             threshold = highest
         return _Rule(f"ratings from {lowest:g} to {highest:g}", positive_if=f">= {threshold:g}")
 
-    if lowest == 0 and counts[0] >= 0.5 * counts.sum():
+    is_mostly_zero = lowest == 0 and counts[0] >= 0.5 * counts.sum()
+    if is_mostly_zero:
         return _Rule(
             "an amount that is mostly 0 (--loss poisson predicts the amount)", positive_if="> 0"
         )
@@ -270,6 +281,7 @@ def _positive_strings(column: ColumnProfile) -> list[str]:
     is_known = [value.strip() in known for value in column.values]
     are_understood = positive and column.counts[is_known].sum() >= _NEARLY_ALL * column.counts.sum()
 
+    # If the known words do not cover the column, all but the negatives are positive, or else the rarer of two values.
     if negative and not are_understood:
         positive = classes - negative
     if not positive and len(classes) == 2:
@@ -299,7 +311,7 @@ def _infer_slate_label(column: ColumnProfile, others: Sequence[ColumnProfile]) -
 
     lists = [other for other in others if other.is_list and max(map(len, other.lists)) > 1]
     if has_labeled_items(column):
-        mark = entries[0][-2]  # the hyphen of N12-0
+        mark = entries[0][-2]  # the hyphen or colon before the label, as in N12-0
         explode = _explode_section(column, lists) | {"label_after": mark}
         return Label(column, "each item ends with its label", section=None, explode=explode)
 

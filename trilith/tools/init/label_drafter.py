@@ -2,6 +2,9 @@
 
 If each record lists a slate of shown items, `label.explode` is the section that splits it into examples, and
 `label.target` is None. The section's `columns` maps each new column to its source list, with the shown items first.
+
+The base class collects the job's `_sections` and their comments (`_reasons`). `_columns` has the profiles by name, and
+`_times` those that parse as times. `_kept`, `_dropped` and `_kinds` have the columns of --keep, --drop and --kind.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
+# A column such as request_id identifies the slate to which an example belongs.
 _SLATES = word_set("impression request query search srch slate pageview display")
 _NO_OWNER = "its length varies; it may be the `weights` of a list"
 # Hidden layers need about this many examples to beat a simpler model.
@@ -74,13 +78,13 @@ class LabelDrafter(Drafter):
 
         target = label.target[~np.isnan(label.target)]
         self._set_max_unusable(1 - len(target) / len(label.target), "label")
-        changes = np.count_nonzero(np.diff(target))
-        if not changes and self._sample.is_complete:
+        is_constant = np.count_nonzero(np.diff(target)) == 0
+        if is_constant and self._sample.is_complete:
             raise InitError(
                 f"all records have the same label in {label.column.name}, so there is nothing to learn; "
                 "give another --label or --positive-if"
             )
-        if not changes:
+        if is_constant:
             self._notes.append(
                 Note(
                     NoteKind.LIMITATION,
@@ -90,32 +94,26 @@ class LabelDrafter(Drafter):
 
     def _add_weight(self) -> None:
         """Make a column the weight if it is given or counts the examples, so that it is no feature."""
-        options = self._options
-        label = self._label
-        if options.weight is not None:
-            candidates = [self._columns[self._find_column(options.weight, "--weight")]]
-        else:
-            candidates = [
-                column
-                for column in self._columns.values()
-                if has_count_name(column)
-                and has_count_values(column)
-                and column.name not in {label.column.name, *self._kept, *self._dropped}
-                and not options.online
-            ]
+        if self._options.weight is not None:
+            column = self._columns[self._find_column(self._options.weight, "--weight")]
+            # For a column that the user gave, the name and the values suffice to show that it counts examples.
+            is_counted = has_count_values(column) and (
+                self._counts_examples(column, [column]) or has_count_name(column)
+            )
+            self._set_weight(column, is_counted=is_counted)
+            return
 
+        candidates = [
+            column
+            for column in self._columns.values()
+            if has_count_name(column)
+            and has_count_values(column)
+            and column.name not in {self._label.column.name, *self._kept, *self._dropped}
+            and not self._options.online
+        ]
         for column in candidates:
-            others = [
-                other
-                for other in self._columns.values()
-                if other not in (label.column, *candidates)
-                and not exclude_if_useless(other, is_complete=self._sample.is_complete)
-            ]
-            is_counted = has_count_values(column) and counts_examples(column, label, others)
-            if is_counted or options.weight is not None:
-                # For a column that the user gave, the name and the values suffice to show that it counts examples.
-                is_counted |= has_count_values(column) and has_count_name(column)
-                self._set_weight(column, is_counted=is_counted)
+            if self._counts_examples(column, candidates):
+                self._set_weight(column, is_counted=True)
                 return
 
         self._notes += [
@@ -126,6 +124,16 @@ class LabelDrafter(Drafter):
             )
             for column in candidates
         ]
+
+    def _counts_examples(self, column: ColumnProfile, candidates: Sequence[ColumnProfile]) -> bool:
+        """Return whether the rows show that a column counts examples. No candidate for the weight is a feature here."""
+        features = [
+            other
+            for other in self._columns.values()
+            if other not in (self._label.column, *candidates)
+            and not exclude_if_useless(other, is_complete=self._sample.is_complete)
+        ]
+        return counts_examples(column, self._label, features)
 
     def _set_weight(self, column: ColumnProfile, *, is_counted: bool) -> None:
         name = column.name
@@ -161,7 +169,8 @@ class LabelDrafter(Drafter):
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
 
-        if self._sample.source["format"] == "libsvm":  # its lists have every index as an ID
+        # The lists of a libsvm file have every index as an ID, so an excluded column must be ignored there too.
+        if self._sample.source["format"] == "libsvm":
             leaks = {entry.column for entry in self._excluded if entry.is_leak}
             missing_markers |= self._dropped | leaks
         self._set_missing(missing_markers)
@@ -180,6 +189,7 @@ class LabelDrafter(Drafter):
     ) -> tuple[list[Feature], set[str]]:
         """Return the features of all usable columns, and the strings that mark their missing numbers."""
         label = self._label
+        # This maps each list of a slate to the column that `explode` makes of it.
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         shown_items = next(iter(exploded), None)
         used = {label.column.name, self._sections.get("weight", {}).get("column")}
@@ -244,15 +254,19 @@ class LabelDrafter(Drafter):
     ) -> ExcludedColumn | None:
         """Return why a column is left out, or None. Also record a slate's ID, and note a possible leak."""
         name = column.name
-        if self._label.explode.get("columns", {}).get(name, name) != name:
+        list_by_new_column = self._label.explode.get("columns", {})
+        is_overwritten = name in list_by_new_column and list_by_new_column[name] != name
+        if is_overwritten:
             return ExcludedColumn(
                 name, Exclusion.RESERVED_NAME, "explode uses this name for the shown item"
             )
 
         useless = exclude_if_useless(column, is_complete=self._sample.is_complete)
         if column.has_objects and column.has_weighted_ids:
-            useless = None
-        # A row ID may follow the label too, but "row ID" is the better explanation.
+            useless = None  # a map from IDs to weights is readable, unlike other objects
+
+        # A row ID may follow the label too, but "row ID" is the better explanation. So a useless column is tested
+        # for a leak only if some of its values are missing.
         may_leak = useless is None or not column.present.all()
         leak = detect_leak(column, self._label) if may_leak else None
         if leak is not None and leak.is_certain:
@@ -270,6 +284,7 @@ class LabelDrafter(Drafter):
             return useless
 
         if self._identifies_slate(column):
+            # The metrics group examples by the first such column.
             if not self._label.explode and (self._label.is_binary or name == "qid"):
                 self._train.setdefault("metrics", {}).setdefault("impression", name)
             return ExcludedColumn(name, Exclusion.SLATE_ID, "it identifies a slate")
@@ -291,12 +306,14 @@ class LabelDrafter(Drafter):
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:
         dense = sum(feature.entry["kind"] in ("numeric", "vector", "text") for feature in features)
         is_large = self._sample.records.num_rows >= _ENOUGH_FOR_LAYERS
+        loss = LOSSES.get((self._label.section or {}).get("loss", ""), LOGISTIC)
+        has_numeric_label = loss.of_numbers
         if self._label.explode and is_timed and is_large:
             self._sections["statistics"] = "auto"
             self._reasons["statistics"] = "recent views and clicks help to rank a slate"
             kind = "deepfm"
             reason = "hidden layers combine statistics"
-        elif LOSSES.get((self._label.section or {}).get("loss", ""), LOGISTIC).of_numbers:
+        elif has_numeric_label:
             kind = "fm"
             reason = "with pair counts, it learns curves and interactions in one pass"
         elif dense and is_large:

@@ -35,6 +35,7 @@ _ENGAGEMENT = word_set("dwell dwelltime scroll watchtime playtime readtime watch
 _ACTIVITIES = word_set("read reading watch play view stay listen engagement")
 _EXTENTS = word_set("time seconds secs sec s ms minutes duration ratio percentage pct")
 _REACTIONS = ACTIONS | word_set("comment commented forward forwarded share shared hate disliked")
+# A name with one of these words describes earlier events, or an estimate, and so is known in time.
 _PAST = word_set(
     "avg average mean median past prev previous prior last hist history historical total lifetime "
     "expected estimated predicted user rate d"
@@ -57,6 +58,7 @@ _REPEATED_CLICK_SHARE = 0.95
 def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     """Return how a column may leak the label, or None if it seems to be known at request time."""
     auc = _single_column_auc(column, label)
+    # Slates have no AUC to test, so the name alone decides for them.
     may_follow_event = label.target is None or "next" in column.words or auc > _ENGAGEMENT_AUC
     if _has_engagement_name(column) and may_follow_event:
         return Leak("it measures engagement after the item was shown", is_certain=True)
@@ -113,10 +115,10 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
 
     # With one choice each, the groups' means vary far less than by chance, so the z-score is very negative.
     is_single = np.bincount(groups, labels) <= 1
-    return bool(
-        is_single.mean() > _SINGLE_CHOICE_SHARE
-        and effect_size(groups, labels)[1] < _SINGLE_CHOICE_Z_SCORE
-    )
+    if is_single.mean() <= _SINGLE_CHOICE_SHARE:
+        return False
+    _, z_score = effect_size(groups, labels)
+    return bool(z_score < _SINGLE_CHOICE_Z_SCORE)
 
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:
@@ -136,7 +138,10 @@ def _single_column_auc(column: ColumnProfile, label: Label) -> float:
 
 
 def _values(column: ColumnProfile) -> F64:
-    """Return a column's numbers or the codes of its IDs, with NaN for a missing value. All lists are one ID."""
+    """Return a column's numbers or the codes of its IDs, with NaN for a missing value.
+
+    A typed list gives 1, or NaN if it is empty.
+    """
     if column.is_typed_list:
         return np.where(np.diff(as_lists(column.column).offsets), 1, np.nan)
     if column.amounts is None:
@@ -145,7 +150,10 @@ def _values(column: ColumnProfile) -> F64:
 
 
 def _is_derived_from_label(column: ColumnProfile, raw: ColumnProfile) -> bool:
-    """Return whether a column is computed from the label's raw values, as `liked` is from a rating."""
+    """Return whether a column is computed from the label's raw values, as `liked` is from a rating.
+
+    MOST_VALUES limits the distinct values of the column, and those of a label that is not numeric.
+    """
     if len(raw.values) <= 2 or len(column.values) > MOST_VALUES or not column.values:
         return False
     if raw.numbers is None and len(raw.values) > MOST_VALUES:

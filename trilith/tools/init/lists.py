@@ -1,4 +1,8 @@
-"""Relate a draft's lists to its other columns: a history to its item, and weights to their IDs."""
+"""Relate a draft's lists to its other columns: a history to its item, and weights to their IDs.
+
+A column's profile has its first records as `lists` of strings, and the strings of the first lists as `entries`. Its
+`padding` is the value that fills all lists to one length, or None, and is not among the entries.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ if TYPE_CHECKING:
 HISTORIES = word_set(
     "hist history seq sequence recent past last prev previous seen viewed watched clicked"
 )
-_WEIGHTS = word_set("weight weights wt wts count counts cnt cnts score scores seconds")
+_WEIGHT_WORDS = word_set("weight weights wt wts count counts cnt cnts score scores seconds")
+# A list of numbers with such a name describes its IDs, but does not weight them.
 _CODES = word_set("id ids type types action actions event events time times ts days hours pos")
 LISTS = ("multi_valued", "sequence", "vector")
 # A sequence gets the setting `last` if its lists are longer than this.
@@ -46,7 +51,9 @@ def infer_sequences(
     """Yield the features, with each history as a sequence. `kinds` has the user's choices."""
     ids = {}  # the values of each feature whose IDs a history could list
     for feature in features:
-        column = columns[label.explode.get("columns", {}).get(feature.column, feature.column)]
+        # A feature of a slate's items reads a column that `explode` makes, so profile the list that supplies it.
+        source = label.explode.get("columns", {}).get(feature.column, feature.column)
+        column = columns[source]
         if feature.entry["kind"] == "categorical" and not column.has_name_in(USER_WORDS):
             values = [*chain(*column.lists)] if label.explode and column.is_list else column.values
             if column is label.column:  # each item ends with its label, as in N17-1
@@ -64,13 +71,17 @@ def infer_sequences(
 def attach_weights(
     features: list[Feature], columns: Mapping[str, ColumnProfile], kinds: Mapping[str, str]
 ) -> None:
-    """Remove each list of weights from the features, and give it to the nearest parallel list of IDs."""
+    """Remove each list of weights from the features, and give it to the nearest parallel list of IDs.
+
+    An earlier list is preferred to a later one. For example, tag_counts=[3, 1] becomes the `weights` of tags=[a, b].
+    """
     lists = [
         (listed, columns[listed.column]) for listed in features if listed.entry["kind"] in LISTS
     ]
     for index, (feature, column) in reversed([*enumerate(lists)]):
         is_given = kinds.get(column.name) == "weights"
-        has_other_role = column.name in kinds or feature.entry.keys() & {"of", "weights"}
+        # A history of items has `of`, and a list of weighted IDs has `weights`.
+        has_other_role = column.name in kinds or "of" in feature.entry or "weights" in feature.entry
         if has_other_role and not is_given:
             continue
 
@@ -89,6 +100,7 @@ def _as_sequence(feature: Feature, column: ColumnProfile, ids: Mapping[str, set[
     has_inline_weights = feature.entry.get("weights") == column.name
 
     def id_of(entry: str) -> str:
+        """Remove an entry's inline weight, as in sports:0.7."""
         return re.sub(r"[:=][^:=]*$", "", entry) if has_inline_weights else entry
 
     settings: dict[str, Any] = {}
@@ -116,7 +128,8 @@ def _feature_with_ids(
 ) -> str | None:
     """Return the feature whose IDs a column lists. Prefer a similar name, and then a larger overlap."""
     words = {word for word in column.words if word != "id" and not word.isdecimal()}
-    related_words = words | ITEM_WORDS if words & HISTORIES else words
+    # A name such as `history` is related to any feature that is named like an item.
+    related_words = (words | ITEM_WORDS) if words & HISTORIES else words
     # Small integers coincide by chance, so they also need a related name or the same range.
     are_small = all(value.isdecimal() and len(value) < _DISTINCTIVE_DIGITS for value in listed)
 
@@ -128,7 +141,8 @@ def _feature_with_ids(
         has_related_name = not related_words.isdisjoint(name_words(name))
         has_same_range = shared > _SHORT_RANGE and overlap > _SAME_RANGE_OVERLAP
         if shares_ids and (has_related_name or has_same_range or not are_small):
-            scores[name] = (len(words.intersection(name_words(name))), overlap, name)
+            shared_words = len(words.intersection(name_words(name)))
+            scores[name] = (shared_words, overlap, name)
     return max(scores, key=lambda name: scores[name], default=None)
 
 
@@ -137,18 +151,18 @@ def _holds_weights(column: ColumnProfile, ids: ColumnProfile, *, is_given: bool)
     have_same_lengths = list(map(len, column.lists)) == list(map(len, ids.lists))
     if column.separator != ids.separator or not have_same_lengths:
         return False
-    if has_fractions(ids) or ids.name_has_any_word(_WEIGHTS) or ":" in "".join(column.entries):
+    if has_fractions(ids) or ids.name_has_any_word(_WEIGHT_WORDS) or ":" in "".join(column.entries):
         return False
 
-    pairs = [
-        *zip(chain(*ids.lists[:_PROBED_LISTS]), chain(*column.lists[:_PROBED_LISTS]), strict=True)
-    ]
-    is_named = column.name_has_any_word(_WEIGHTS)
+    id_entries = chain(*ids.lists[:_PROBED_LISTS])
+    weight_entries = chain(*column.lists[:_PROBED_LISTS])
+    pairs = list(zip(id_entries, weight_entries, strict=True))
+    is_named = column.name_has_any_word(_WEIGHT_WORDS)
     # Lists of one length line up by chance, unless their padding does too.
     lengths_vary = len({len(row) for row in ids.lists if row}) > 1
     padding_weights = {weight for entry, weight in pairs if entry == ids.padding}
     is_aligned = lengths_vary or len(padding_weights) == 1
     is_plausible = is_named or (is_aligned and not column.name_has_any_word(_CODES))
 
-    pairs = [pair for pair in pairs if pair[0] != ids.padding]
+    pairs = [(entry, weight) for entry, weight in pairs if entry != ids.padding]
     return is_given or (is_plausible and are_weights(pairs, ids, is_likely=is_named))

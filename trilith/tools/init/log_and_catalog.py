@@ -1,4 +1,8 @@
-"""Find a log and its catalog in a folder, and combine their drafts."""
+"""Find a log and its catalog in a folder, and combine their drafts.
+
+A table is a file, or a pattern for files with mostly the same columns. In a draft, `data` is the path of its table,
+`item` is the item's column, and the features that describe the item have `attribute_of` in their entries.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.sample import Sample
 
+# A folder with more files than this is not searched for separate tables.
 _MOST_FILES = 100
 # Files belong to one table if they share more than this part of their columns.
 _SHARED_COLUMNS = 0.7
@@ -34,7 +39,10 @@ _SHARED_IDS = 0.2
 
 
 def find_tables(path: str, options: Options) -> list[str]:
-    """Return a path or pattern for each group of files with mostly the same columns in a local folder, largest first."""
+    """Return a path or pattern for each group of files with mostly the same columns in a local folder, largest first.
+
+    The result is empty if `path` is no local folder, has too many files, or no pattern matches just the largest group.
+    """
     groups = _group_by_columns(path, options)
     groups.sort(key=lambda group: -sum(file.stat().st_size for file in group))
 
@@ -43,16 +51,21 @@ def find_tables(path: str, options: Options) -> list[str]:
         names = [str(Path(path, os.path.relpath(file, path))) for file in group]
         prefix = os.path.commonprefix(names)  # noqa: RUF071  # it may end within a name
         pattern = names[0] if len(names) == 1 else f"{prefix}*{group[0].suffix}"
-        with suppress(SourceError):
-            if len(DataFileFinder(pattern)()) == len(names):
-                tables.append(pattern)
-                continue
-
-        # No pattern matches exactly this group, so each of its files is a table.
-        if not tables:
+        if _matches_only(pattern, names):
+            tables.append(pattern)
+        elif not tables:
             return []  # the largest table must stay whole
-        tables += names  # such as customers.csv and suppliers.csv
+        else:
+            tables += names  # each file is a table, such as customers.csv and suppliers.csv
     return tables
+
+
+def _matches_only(pattern: str, names: list[str]) -> bool:
+    """Return whether a pattern that was made from `names` matches no other data files."""
+    try:
+        return len(DataFileFinder(pattern)()) == len(names)
+    except SourceError:
+        return False
 
 
 def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
@@ -66,6 +79,7 @@ def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
             continue
         with suppress(InitError, SourceError):
             names = frozenset(infer_settings(file, options.source).columns)
+            # A group's key has the columns of its first file. A file without a similar group starts a new one.
             similar = (
                 key for key in groups if len(key & names) > _SHARED_COLUMNS * len(key | names)
             )
@@ -74,7 +88,7 @@ def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
 
 
 def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
-    """Draft a feed from the first of `logs` that is a log with a list of its items. Raises InitError."""
+    """Draft a feed from the first of `logs` that has events whose items one of `catalogs` lists. Raises InitError."""
     samples = {
         path: sample_data(path, options.source if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
@@ -83,7 +97,7 @@ def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -
         name: column for sample in samples.values() for name, column in sample.columns.items()
     }
     for name in (*options.keep, *options.drop, *options.kinds):
-        find_column(columns, name, "--keep, --drop or --kind")
+        find_column(columns, name, "--keep, --drop or --kind")  # raises if no table has the column
 
     for path in logs[:-1]:
         with suppress(NoIdsError):
@@ -108,6 +122,7 @@ def _options_for(sample: Sample, options: Options) -> Options:
 def _draft_from_log(
     path: str, catalogs: list[str], samples: Mapping[str, Sample], options: Options
 ) -> Draft:
+    """Draft the table `path` as a log, and add its best catalog. Raises NoIdsError if it is no log, or has no catalog."""
     events = samples[path]
     drafter = RecommenderDrafter(events, replace(_options_for(events, options), available=None))
     log = replace(drafter.build_draft(are_named=events.source.get("header", True)), data=path)
@@ -169,11 +184,14 @@ def without_catalog(draft: Draft) -> Draft:
 def _combine(log: Draft, catalog: Draft) -> Draft:
     """Return the log's draft with the attributes and the rules of the catalog."""
     item = log.sections["model"]["item"]
+    # The log's other features are the IDs of the user, the guest and the item. `taken` has the names that the log
+    # uses, which no attribute may have.
     ids = [feature for feature in log.features if "attribute_of" not in feature.entry]
     taken = {*(feature.entry["name"] for feature in ids), log.sections["event_time"].get("column")}
     # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
     taken |= {entry.column for entry in log.left_out if entry.kind is Exclusion.NOT_OF_ITEM}
 
+    # If both tables have an attribute, the catalog's entry wins.
     attributes = {
         feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
         for feature in (*log.features, *catalog.features)
@@ -192,21 +210,20 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
     stages = catalog.sections["stages"]
     if catalog.item != log.item:
         stages["catalog_rows"]["id"] = catalog.item
-    sections = log.sections | {
-        "stages": {"items": {"path": catalog.data} | catalog.sections["source"]} | stages
-    }
+    items_source = {"path": catalog.data} | catalog.sections["source"]
+    sections = log.sections | {"stages": {"items": items_source} | stages}
     recommend = catalog.sections.get("serve", {}).get("recommend")
     if recommend and recommend["available"] not in taken:
         sections["serve"] = {"recommend": recommend | {"item": item}}
     sections["model"] |= {"catalog_only": True}
     if "missing" in catalog.sections:
         sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
+
+    model_reason = f"{log.data} has the events, and {catalog.data} the items"
     return replace(
         log,
         sections=sections,
-        reasons=catalog.reasons
-        | log.reasons
-        | {"model": f"{log.data} has the events, and {catalog.data} the items"},
+        reasons=catalog.reasons | log.reasons | {"model": model_reason},
         features=[*ids, *(feature for name, feature in attributes.items() if name not in taken)],
         left_out=left_out,
         notes=[*log.notes, *catalog.notes],

@@ -2,6 +2,9 @@
 
 Progressive validation later scores the labels that the selection reads. So only gains far above chance affect
 the result, and random labels select the same pairs as no labels.
+
+A feature splits the sampled rows into *groups*, one for each ID or bucket, and a pair of features splits them by both.
+The *gain* of a split is the drop in squared error from predicting each row by its group's mean (error_reduction).
 """
 
 from __future__ import annotations
@@ -26,11 +29,14 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
 
 _KINDS = ("categorical", "numeric", "bucketised", "hour_of_day", "day_of_week")
+# With fewer rows, the sample decides nothing, and the job gets "auto".
 _FEWEST_ROWS = 50
 # These two bound the time of the search, which measures every pair on every row.
 _MOST_ROWS = 20_000
 _MOST_FEATURES = 64
+# A numeric feature is split into at most this many buckets.
 _BUCKETS = 8
+# The effects of single features are removed from the labels in this many rounds.
 _BACKFIT_ROUNDS = 3
 # A group's mean is shrunk as if the group had this many more rows with the residual 0.
 _PRIOR_ROWS = 10
@@ -53,8 +59,8 @@ def select_feature_crosses(
     The result is "off", "auto", or a section with the chosen pairs (`of`), the `boundaries` of numbers, or both.
     """
     entries = [entry for entry in entries if entry["kind"] in _KINDS and entry["name"] != INTERCEPT]
-    entries = [entry for entry in entries if entry.get("in_requests") is None]
-    all_fit = len(entries) * (len(entries) - 1) // 2 <= MOST_PAIRS
+    entries = [entry for entry in entries if entry.get("in_requests") is None]  # no positions
+    all_fit = math.comb(len(entries), 2) <= MOST_PAIRS  # so there are no pairs to choose among
     has_numbers = any(entry["kind"] == "numeric" for entry in entries)
     if labels is None or len(labels) < _FEWEST_ROWS or (all_fit and not has_numbers):
         return "auto" if entries else "off"
@@ -94,7 +100,8 @@ def _group_rows(
         numbers = parse_numbers(column).values
         edges = entry.get("boundaries") or _bucket_boundaries(numbers)
         groups[name] = np.searchsorted([*edges, np.inf], numbers, "right")  # NaN is last
-        if entry["kind"] == "numeric" and edges and "${" not in name:  # keys cannot escape this
+        # A job file reads "${" as a variable, and its keys have no way to escape that.
+        if entry["kind"] == "numeric" and edges and "${" not in name:
             boundaries[name] = edges
     return groups, boundaries
 
@@ -120,20 +127,33 @@ def _bucket_boundaries(numbers: F64) -> list[float]:
         buckets = (np.cumsum(sizes) - sizes / 2) * _BUCKETS // sizes.sum()
         starts = np.unique(buckets, return_index=True)[1]
 
-    # Edges lie between two values, and rounding moves them by at most a sixth of a bucket.
-    edges = np.append(values[:1], (values[starts[1:] - 1] + values[starts[1:]]) / 2)
-    # A gap is the distance to the nearer neighboring edge. Each edge is rounded to a power of ten of at most gap / 3.
-    gaps = [np.diff(edges[index - 1 : index + 2]).min() for index in range(1, len(edges))]
-    steps = zip(edges[1:].tolist(), gaps, strict=True)
-    rounded = [round(edge, math.ceil(-math.log10(gap / 3))) for edge, gap in steps if gap > 1e-30]
-    return [int(edge) if edge.is_integer() else edge for edge in rounded]
+    # An edge lies midway between a bucket's first value and the value before it. The lowest value precedes the edges.
+    midpoints = (values[starts[1:] - 1] + values[starts[1:]]) / 2
+    return _round_edges(np.append(values[:1], midpoints))
+
+
+def _round_edges(edges: F64) -> list[float]:
+    """Round ascending edges to few digits. The first element is only the lower end of the first bucket, and is dropped.
+
+    An edge is rounded to a power of ten of at most a third of the gap to its nearer neighbor, so it moves by at most a
+    sixth of a bucket.
+    """
+    rounded = []
+    for index in range(1, len(edges)):
+        gap = np.diff(edges[index - 1 : index + 2]).min()
+        if gap > 1e-30:
+            digits = math.ceil(-math.log10(gap / 3))
+            edge = round(edges[index].item(), digits)
+            rounded.append(int(edge) if edge.is_integer() else edge)
+    return rounded
 
 
 def _best_feature_crosses(
     names: list[str], groups: dict[str, I64], labels: F64
 ) -> list[tuple[str, str]]:
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
-    residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
+    mean_label = np.nansum(labels) / max(np.isfinite(labels).sum(), 1)
+    residuals = np.nan_to_num(labels - mean_label)  # a missing label gets the residual 0
     gains = {name: error_reduction(codes, residuals) for name, codes in groups.items()}
     entropies = {name: _entropy(codes) for name, codes in groups.items()}
     ranked = sorted(groups, key=lambda name: (gains[name], entropies[name]), reverse=True)
@@ -153,7 +173,8 @@ def _best_feature_crosses(
             for name in (first, second)
         )
 
-    # Fill the remaining places, because most sparse pairs show their gain only in more rows.
+    # Fill the remaining places, because most sparse pairs show their gain only in more rows. Each feature in turn is
+    # paired with all earlier ones, unless it nearly duplicates one of them.
     unsampled = [name for name in names if name not in groups]  # such as the hour
     paired: list[str] = []
     for name in unsampled + ranked:
@@ -237,7 +258,7 @@ def _subtract_group_means(groups: I64, residuals: F64) -> F64:
 
 
 def _entropy(groups: I64) -> float:
-    """Return the entropy of the values that recur. Constants and row IDs have none."""
+    """Return the entropy of the values that occur more than twice. Constants and row IDs have none."""
     counts = np.bincount(groups)
     shares = counts[counts > 2] / len(groups)
     return float(-shares @ np.log(shares))

@@ -2,6 +2,12 @@
 
 A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
 `present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
+
+The base class collects the job's `_sections` and their comments (`_reasons`). `_columns` has the profiles by name, and
+`_times` those that parse as times. `_kept`, `_dropped` and `_kinds` have the columns of --keep, --drop and --kind.
+
+In the methods, `used` lists the columns that have a role already. `visitors` has a code for each record's user or
+guest, or -1 if it has neither, in which case the record only updates its item.
 """
 
 from __future__ import annotations
@@ -44,8 +50,10 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.event_time import TimeColumn
+
 _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
 _SESSION_WORDS = word_set("session sessionid sid visit")
+# A column with more distinct values than this holds no types of events.
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
@@ -69,6 +77,7 @@ _ITEM_PRICE_SHARE = 0.5
 class RecommenderDrafter(Drafter):
     """Drafts a job of the model kind `recommender`."""
 
+    # The strings, such as NA, that stand for a missing user.
     _placeholders: frozenset[str] = frozenset()
 
     def build_draft(self, *, are_named: bool) -> Draft:
@@ -91,14 +100,12 @@ class RecommenderDrafter(Drafter):
         if time is not None:
             used.append(time.column)
 
-        # Each record's user, or else its guest with a code beyond those of the users, or else -1.
         visitors = user.codes
         if (guest := self._find_guest_column(user, used)) is not None:
             features.append(id_feature(guest, "guest"))
             model["guest"] = features[-1].entry["name"]
-            visitors = np.where(
-                guest.present & ~user.present, guest.codes + len(visitors), visitors
-            )
+            guest_codes = guest.codes + len(user.codes)  # beyond the codes of all users
+            visitors = np.where(guest.present & ~user.present, guest_codes, user.codes)
             used.append(guest)
 
         event = self._event_column(item, used)
@@ -127,7 +134,11 @@ class RecommenderDrafter(Drafter):
         return self._build_draft(time, features, label=None, item=item.name)
 
     def _without_placeholders(self, user: ColumnProfile, item: ColumnProfile) -> ColumnProfile:
-        """Return the user's column with placeholders such as NA as missing values, or else the session's."""
+        """Return the column to use as the user, given that it may have placeholders for unknown users.
+
+        Placeholders such as NA become missing values. Numbers such as 0 cannot, so a column of guests or sessions then
+        replaces the user, if there is one and the options name neither role.
+        """
         markers = {*find_placeholders(pa.array(user.values), user.counts, is_owner=False)}
         if not markers or len(markers) == len(user.values):
             return user
@@ -172,9 +183,11 @@ class RecommenderDrafter(Drafter):
             column for column in self._unused_columns(by_role.values()) if may_be_id(column)
         ]
 
+        # ROLES has the sets of words that name the "user" and the "item". Their initials count if both are columns.
         has_initials = self._columns.keys() >= {"u", "i"}
         for role, groups in ROLES.items():
-            names = [*groups, word_set(role[0])] if has_initials else groups
+            initial = role[0]
+            names = [*groups, word_set(initial)] if has_initials else groups
             if role not in by_role and (best := best_column_by_name(candidates, names)):
                 by_role[role] = best
                 candidates.remove(best)
@@ -227,7 +240,10 @@ class RecommenderDrafter(Drafter):
         return dict(zip(roles, recurring, strict=True))
 
     def _reject_basket_format(self, user: ColumnProfile, item: ColumnProfile) -> None:
-        """Raise InitError if two guessed columns may be the first items of baskets."""
+        """Raise InitError if two guessed columns may be the first items of baskets.
+
+        Baskets show as strings that occur in both columns, or as notes of the sample, which reports invalid lines.
+        """
         shared = len({*user.values} & {*item.values}) if user.numbers is None else 0
         if self._sample.notes or shared > len(item.values) / 2:
             why = "; ".join(self._sample.notes) or f"{user.name} and {item.name} share their values"
@@ -237,6 +253,7 @@ class RecommenderDrafter(Drafter):
             )
 
     def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
+        """Note times that are whole days, and columns whose few negative numbers may be refunds."""
         if time is not None and not (time.valid_times_us % DAY_US).any():
             self._notes.append(
                 Note(
@@ -266,8 +283,10 @@ class RecommenderDrafter(Drafter):
         if (name := self._options.guest) is not None:
             return self._given_column(name, "--guest", used)
         ids = filter(may_be_id, self._unused_columns(used))
-        free = [column for column in ids if (column.present & ~user.present).mean() > NOTABLE_SHARE]
-        return best_column_by_name(free, [_GUEST_WORDS, _SESSION_WORDS])
+        candidates = [
+            column for column in ids if (column.present & ~user.present).mean() > NOTABLE_SHARE
+        ]
+        return best_column_by_name(candidates, [_GUEST_WORDS, _SESSION_WORDS])
 
     def _given_column(self, name: str, option: str, used: Sequence[ColumnProfile]) -> ColumnProfile:
         if (column := find_column(self._columns, name, option)) in used:
@@ -289,6 +308,7 @@ class RecommenderDrafter(Drafter):
         time: TimeColumn | None,
         event: ColumnProfile | None,
     ) -> bool:
+        """Return whether a user may be recommended an item again, which is so if users return to items."""
         if self._options.repeats is not None:
             self._reasons["model.repeats"] = "as given"
             return self._options.repeats
@@ -299,16 +319,18 @@ class RecommenderDrafter(Drafter):
         rows = rows[np.lexsort((order, user.codes[rows]))]
         pairs = user.codes[rows] * len(item.values) + item.codes[rows]
 
-        # A reload or a purchase after a view is not a return to the item.
+        # A reload or a purchase after a view is not a return to the item. So an event starts a new visit only if the
+        # user's previous event had another item, or was at least a day earlier.
         is_new_visit = np.diff(pairs, prepend=-1) != 0
         if time is not None:
             is_new_visit[1:] |= np.diff(time.us[rows]) >= DAY_US
+        keys = pairs
         if event is not None:
-            pairs = pairs * (len(event.values) + 1) + event.codes[rows]
-        pairs = pairs[is_new_visit]
+            keys = pairs * (len(event.values) + 1) + event.codes[rows]  # one more for the code -1
+        visits = keys[is_new_visit]
 
         # Every visit after the first with the same user, item and event type is a return.
-        share = 1 - len(np.unique(pairs)) / len(pairs) if len(pairs) else 0.0
+        share = 1 - len(np.unique(visits)) / len(visits) if len(visits) else 0.0
         self._reasons["model.repeats"] = (
             f"{share:.1%} of events return to an item that the user had"
         )
@@ -317,6 +339,7 @@ class RecommenderDrafter(Drafter):
     def _event_column(
         self, item: ColumnProfile, used: Sequence[ColumnProfile]
     ) -> ColumnProfile | None:
+        """Return the column with the type of each event, as given or inferred, or None. `--event none` gives None."""
         name = self._options.event
         if name is not None and (name != "none" or name in self._columns):
             column = self._given_column(name, "--event", used)
@@ -333,6 +356,7 @@ class RecommenderDrafter(Drafter):
         )
 
     def _has_event_types(self, column: ColumnProfile, item: ColumnProfile) -> bool:
+        """Return whether most records have a known type, such as view. With a name like `event`, one known type suffices."""
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
         is_named = column.name_has_any_word(EVENT_WORDS)
@@ -409,13 +433,10 @@ class RecommenderDrafter(Drafter):
 
             if entry["kind"] == "numeric":
                 missing_markers.update(column.missing_markers)
-                # The drafter of a catalog passes -1 as every visitor.
-                is_log = visitors.max() >= 0
+                is_log = visitors.max() >= 0  # a catalog has no visitors
                 if is_log and "date_format" not in entry:
                     # Otherwise, a price such as "on request" would make the whole event invalid.
-                    numbers = parse_numbers(pa.array(column.values, pa.string())).values
-                    unparsed = np.flatnonzero(np.isnan(numbers))[:_MOST_MISSING_MARKERS]
-                    missing_markers.update(column.values[code] for code in unparsed)
+                    missing_markers.update(_non_numbers(column))
 
         self._set_missing(missing_markers | self._placeholders)
         if self._placeholders:
@@ -449,6 +470,7 @@ class RecommenderDrafter(Drafter):
         return column
 
     def _attribute(self, column: ColumnProfile, item: ColumnProfile, kind: str | None) -> Feature:
+        """Return a column's feature. Only the override for catalogs needs `item`."""
         del item
         return infer_attribute(column, kind)
 
@@ -487,12 +509,20 @@ class RecommenderDrafter(Drafter):
             return ExcludedColumn(name, Exclusion.NOT_OF_ITEM, reason)
 
         is_unique = len(column.values) > _UNIQUE_SHARE * len(np.unique(item.codes[column.present]))
-        if is_unique and infer_attribute(column, None).entry["kind"] == "categorical":
+        if is_unique and infer_attribute(column, kind=None).entry["kind"] == "categorical":
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None
 
 
+def _non_numbers(column: ColumnProfile) -> list[str]:
+    """Return the first distinct values that are not numbers."""
+    numbers = parse_numbers(pa.array(column.values, pa.string())).values
+    codes = np.flatnonzero(np.isnan(numbers))[:_MOST_MISSING_MARKERS]
+    return [column.values[code] for code in codes]
+
+
 def _as_strings(lists: ColumnProfile) -> ColumnProfile:
+    """Profile each whole list as one string, so that lists can be compared by their codes."""
     strings = [str(values) if values else None for values in lists.column.to_pylist()]
     return ColumnProfile(lists.name, pa.array(strings, pa.string()))
 
@@ -502,7 +532,8 @@ def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
     if "price" not in column.words or column.numbers is None:
         return False
     ranks = normalized_ranks(column.numbers[column.present])
-    return effect_size(item.codes[column.present], ranks)[0] > _ITEM_PRICE_SHARE
+    explained_by_item, _ = effect_size(item.codes[column.present], ranks)
+    return explained_by_item > _ITEM_PRICE_SHARE
 
 
 def _per_item_consistency(

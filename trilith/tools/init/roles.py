@@ -72,6 +72,8 @@ def best_column_by_name(
     """Return the column with a name such as product, product_id or product_name, preferring IDs to names.
 
     groups: Sets of words. The first set that any column matches decides.
+
+    Among the matches, histories come last, and the column with the most distinct values wins a tie.
     """
 
     def preference(column: ColumnProfile) -> tuple[bool, bool, int]:

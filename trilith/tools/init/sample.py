@@ -59,6 +59,7 @@ if TYPE_CHECKING:
 # The most values (records times columns) that the sample keeps, and the most that sampling parses.
 _KEPT_VALUES = 3_000_000
 _PARSED_VALUES = 20_000_000
+# The most records that the sample keeps, and the most files that it reads.
 _KEPT_RECORDS = 130_000
 _FILES = 12
 _LINE_VALUES = 300  # the assumed width of a libsvm line, until its columns are known
@@ -78,6 +79,7 @@ class Sample:
     source: The job's `source` section without `path`.
     file_of: The number of each record's file.
     is_complete: Whether the sample has all records.
+    notes, rejected: Messages for the user about the data, and the sampled records that were invalid.
     pattern: A glob pattern that matches the data files within their folder, if there is one.
     """
 
@@ -129,7 +131,8 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
         reads = [partial(line_reader.read, file) for file in chosen]
         sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
         names = line_reader.choose_columns(sample.records["line"])
-        if not sample.is_complete and {"ids", "entries", "log_entries"}.isdisjoint(names):
+        has_list_of_all_fields = not {"ids", "entries", "log_entries"}.isdisjoint(names)
+        if not sample.is_complete and not has_list_of_all_fields:
             notes.append("the job ignores fields that the sample lacks; add any to its features")
 
     names = _unique_names(names, notes)
@@ -187,10 +190,10 @@ def _data_files(path: str) -> list[DataFile]:
     """List the files whose extension accounts for the most bytes. This leaves out files such as a README."""
     files = DataFileFinder(path)()
     sizes: Counter[str] = Counter()
-    for file in files[:: max(1, len(files) // 100)]:
+    for file in files[:: max(1, len(files) // 100)]:  # fewer than 200 files are measured
         sizes[file.format_suffix] += _size_bytes(file)
-    kind = sizes.most_common(1)[0][0]
-    return [file for file in files if file.format_suffix == kind]
+    main_suffix, _ = sizes.most_common(1)[0]
+    return [file for file in files if file.format_suffix == main_suffix]
 
 
 def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
@@ -200,13 +203,14 @@ def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
     named = format_by_suffix(file)
     if kind is None and named is not None and FILE_FORMATS[named].signature is None:
         kind = named
+    # These options show that the file is delimited text, although it seems to be in libsvm's format.
     is_delimited = kind in ("libsvm", "libffm") and (options.delimiter or options.columns)
     if kind not in (None, *_TEXT_FORMATS) and not is_delimited:
         return Inferred({"format": kind}, list(all_columns_reader(file, kind).columns(file)), [])
 
     try:
         return infer_text_settings(file, options)
-    except LookupError as error:
+    except LookupError as error:  # Python raises this for an unknown encoding
         if options.encoding is None:
             raise
         raise InitError(f"{error}; give an --encoding such as utf-8 or cp1252") from error
@@ -215,11 +219,16 @@ def infer_settings(file: DataFile, options: FormatOptions) -> Inferred:
 def _read_sample(
     source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_count: bool
 ) -> Sample:
-    """Read an equal share of the sample from each of `reads`. The data has `files` files and `width` columns."""
+    """Read an equal share of the sample from each of `reads`. The data has `files` files and `width` columns.
+
+    can_count: Whether counting a file's records is affordable. If not, only the start of each file is sampled.
+
+    A damaged file is sampled up to its error, which becomes a note unless no file gives any records.
+    """
     kept_per_file = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
     parsed_per_file = _PARSED_VALUES // width // max(1, len(reads))
 
-    chunks: list[tuple[int, EventChunk]] = []
+    chunks: list[tuple[int, EventChunk]] = []  # each with the number of its file
     failures: dict[int, SourceError] = {}
     is_complete = len(reads) == files
     for number, read in enumerate(reads):
@@ -240,7 +249,7 @@ def _read_sample(
     for reason, count in Counter(record.reason for record in rejected).items():
         notes.append(f"{count:,} sampled records are invalid: {reason}")
 
-    chunks = [pair for pair in chunks if pair[1].columns.num_rows]
+    chunks = [(number, chunk) for number, chunk in chunks if chunk.columns.num_rows]
     if not chunks:
         if failures:
             raise failures[min(failures)]

@@ -33,22 +33,35 @@ if TYPE_CHECKING:
 
 # In order of preference. Hive writes \x01.
 _DELIMITERS = ("\t", "::", ";", ",", "|", "\x01")
-# The inference reads at most this much of a file.
+# The inference reads at most this many blocks of a file, decodes this many bytes of them, and splits this many rows.
 _BLOCKS = 16
-_CHARS = 1 << 20
+_DECODED_BYTES = 1 << 20
 _ROWS = 500
+# A cell that is data rather than a name: a number, an ISO date or a boolean.
 _NUMBER = re.compile(r"[-+]?[\d.,]*\d([eE][-+]?\d+)?|\d{4}-\d\d-\d\d.*|true|false", re.IGNORECASE)
+# Digits with a comma or any kind of space between them, in the syntax of Arrow's regular expressions.
 _SEPARATED_DIGITS = r"\d[, \x{a0}\x{202f}]\d"
+# A header cell with a type, such as user_id:token.
 _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
 # An object or an array of objects, which may follow a few comments.
 _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
+# A usual column name without its punctuation, such as sku or productid.
 _NAME = re.compile(f"(?i)({'|'.join(ID_WORDS | ITEM_WORDS)}|name|title|url){{1,3}}")
 _DIGITS = re.compile(r"(?i)[\da-f]{8}[\da-f-]*|\d+")  # the part that varies among IDs or times
 # Variants of libsvm lines have named features, commas, several labels or a weighted label.
-_CELLS = re.compile(r"(?m)^(?=.*:\d*\.)[-+\d.]+(:[\d.]+|(,\d+)*)([ \t,])(\w+:[-\d.e]+(\3|\r?$)){3}")
+_LIBSVM_VARIANT = re.compile(
+    r"(?m)^(?=.*:\d*\.)"  # a line that has a value with a decimal point
+    r"[-+\d.]+(:[\d.]+|(,\d+)*)"  # a label, with a weight or further labels
+    r"([ \t,])"  # the separator, which is group 3
+    r"(\w+:[-\d.e]+(\3|\r?$)){3}"  # three entries such as age:0.5
+)
 # Vowpal Wabbit has a label, a weight and a tag, and then features after a bar, with or without a namespace.
-_VW = re.compile(r"(?m)^(-?\d[\d.:]* )+('\S+ ?|\w+(?=\|.* \w+:))?\|(\w\S* +[^\s|]| \S+ [^|\n]+$)")
+_VW = re.compile(
+    r"(?m)^(-?\d[\d.:]* )+"  # a label, and perhaps a weight
+    r"('\S+ ?|\w+(?=\|.* \w+:))?"  # an optional tag
+    r"\|(\w\S* +[^\s|]| \S+ [^|\n]+$)"  # a bar, and then a namespace or a space before the features
+)
 
 # A numeric column may have a few invalid values.
 _INVALID_NUMBER_SHARE = 0.01
@@ -101,8 +114,8 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
         return Inferred({"format": "jsonl"}, list(JsonLinesReader().columns(file)), [])
 
-    unreadable = max(len(pattern.findall(text)) for pattern in (_VW, _CELLS))
-    if not (kind or delimiter) and unreadable > text.count("\n") / 2:
+    unsupported_lines = max(len(pattern.findall(text)) for pattern in (_VW, _LIBSVM_VARIANT))
+    if not (kind or delimiter) and unsupported_lines > text.count("\n") / 2:
         raise InitError(
             "Trilith does not read Vowpal Wabbit's format, or libsvm lines other than `1 3:0.5 7:2`; convert the "
             "file to JSON lines, with a member for the label and each feature. If it is delimited text, give --delimiter"
@@ -138,6 +151,7 @@ def _infer_header(split_lines: list[list[str]], delimiter: str, options: FormatO
     looks_like_header = _is_header(first, body)
     # Both values are None if there is no evidence. The first line is then read as a header, with a note.
     has_header = looks_like_header if options.header is None else options.header
+    # A header with one cell too few is not among `rows`, so `first` is then a record.
     may_have_short_header = not looks_like_header and options.header is not False
 
     settings: dict[str, Any] = {}
@@ -164,7 +178,8 @@ def _infer_header(split_lines: list[list[str]], delimiter: str, options: FormatO
 
 def _split_first_row(rows: list[list[str]], width: int) -> tuple[list[str], list[list[str]]]:
     """Return the row that may be the header, and the later rows that do not repeat it."""
-    # A spreadsheet pads its title and group headings with empty cells.
+    # A spreadsheet pads its title and group headings with empty cells. So among the first five rows, take the first
+    # in which more than half of the cells are filled and distinct.
     filled = [index for index, row in enumerate(rows[:5]) if len(set(row) - {""}) > width / 2]
     start = min(filled, default=0)
     return rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
@@ -172,13 +187,18 @@ def _split_first_row(rows: list[list[str]], width: int) -> tuple[list[str], list
 
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
     """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
+    # Probe a few thousand records, and only the columns that have digits with a comma or a space between them.
     probes = records[:: max(1, len(records) // 2_000)]
     marked = [name for name in probes.schema.names if _contains(probes[name], _SEPARATED_DIGITS)]
     probes = probes.select(marked)
 
     # The first choice wins a tie. Files with a decimal comma rarely use it as their delimiter.
     english = [{"thousands": ","}]
-    others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
+    others = [
+        {"decimal": ","},
+        {"decimal": ",", "thousands": "."},
+        {"decimal": ",", "thousands": " "},
+    ]
     choices = english + others if delimiter == "," else others + english
     best = max(
         [{}, *choices] if marked else [{}],
@@ -229,14 +249,16 @@ def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
 
     read_as = content.encoding
     if encoding is None:
+        # The file has a legacy encoding if most of its non-ASCII characters are invalid in UTF-8.
         text = data.decode("utf-8", "replace")
         invalid = text.count("\ufffd")
         valid_non_ascii = len(text) - len(text.encode("ascii", "ignore")) - invalid
         if invalid > valid_non_ascii:
             read_as = "latin-1" if "\ufffd" in data.decode("cp1252", "replace") else "cp1252"
 
-    text = data[:_CHARS].decode(read_as, "replace")
-    end = len(text) if len(data) <= _CHARS else text.rfind("\n") + 1
+    # If the data is cut, drop the incomplete last line, unless it is the only one.
+    text = data[:_DECODED_BYTES].decode(read_as, "replace")
+    end = len(text) if len(data) <= _DECODED_BYTES else text.rfind("\n") + 1
     return text[:end] or text, encoding or read_as
 
 
@@ -252,7 +274,7 @@ def _split_rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[
 
 
 def _padded(rows: list[list[str]]) -> list[list[str]]:
-    """Add the optional fields that rows lack, as the reader does."""
+    """Add the optional fields that rows lack, as the reader does. They are the last ones of a WooCommerce export."""
     required = required_fields(rows[0]) if rows else 0
     return [row + [""] * (len(rows[0]) - len(row)) if len(row) >= required else row for row in rows]
 
@@ -281,6 +303,7 @@ def _has_multiline_values(text: str, delimiter: str) -> bool:
 
 
 def _modal_field_count(rows: Sequence[Sequence[str]]) -> _FieldCount:
+    """Return the most common number of fields above 1. If no row has several fields, the share is 0 and the width 1."""
     widths = Counter(len(row) for row in rows if len(row) > 1)
     if not widths:
         return _FieldCount(share=0.0, width=1)
@@ -298,7 +321,8 @@ def _infer_delimiter(text: str) -> str:
         field_counts = {
             delimiter: _modal_field_count(_split_rows(text, delimiter)) for delimiter in choices
         }
-        best = max(field_counts, key=field_counts.__getitem__)
+        # The largest share wins, and the number of fields breaks a tie.
+        best = max(field_counts, key=lambda delimiter: field_counts[delimiter])
         if field_counts[best].share >= 0.5:
             return best
     raise InitError(
@@ -318,6 +342,7 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool | No
     for index, cell in enumerate(first):
         if not cell or cell in USUAL:
             continue
+        # This has one value for each shape, such as u0 for both u17 and u18.
         below = {_DIGITS.sub("0", row[index]): row[index] for row in body if row[index]}
         are_numbers = below and all(
             _NUMBER.fullmatch(value) or value in USUAL for value in below.values()
@@ -330,7 +355,11 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool | No
 
 
 def _pad_header(line: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the names of a header that omits a trailing delimiter or R's row names, or else none."""
+    """Return the column names if `line` is a header with one cell fewer than the rows, or else an empty list.
+
+    Either each row ends with a delimiter, which adds the column _empty, or it starts with a row name, as R writes it,
+    which adds the column _row. _is_header() returns None without evidence, which counts as a header here.
+    """
     are_distinct_names = len(set(line) - {""}) == len(line)
     if not are_distinct_names or len(line) != len(rows[0]) - 1:
         return []

@@ -43,10 +43,13 @@ if TYPE_CHECKING:
 # These limits on the examples, and on their IDs and numbers in total, keep a trial to a few seconds.
 _MOST_EXAMPLES = 25_000
 _MOST_VALUES = 3_000_000
+# Fewer examples than this are too few to score a model, or to show that IDs do not recur.
 _FEWEST_EXAMPLES = 100
+# The trial trains on this share of its records, and holds out the later ones.
 _TRAINED_SHARE = 0.8
-# Invalid records are reported from this share on. The report names the features that reject the second share.
+# Invalid records are reported if they exceed this share.
 _REPORTED_SHARE = 0.01
+# A feature's invalid records count toward that report only if they exceed this share.
 _BLAMED_SHARE = 0.001
 # A log loss below this share of a constant's suggests a leak.
 _SUSPICIOUS_LOSS = 0.2
@@ -65,14 +68,18 @@ class Trial(NamedTuple):
 
 
 def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -> Trial:
-    """Run a draft's job on its sample. Raises InitError or UnusableDataError if the job rejects its records."""
+    """Run a draft's job on its sample. Raises InitError or UnusableDataError if the job rejects its records.
+
+    keep_going: Whether any share of invalid records is tolerated. The features must still accept half of the examples.
+    """
     sample = draft.sample
-    is_sorted = "order_by" in draft.sections["source"]
+    sorts_records = "order_by" in draft.sections["source"]
     source = job.settings.source
-    if isinstance(source, FilesSource) and is_sorted and not sample.is_complete:
+    if isinstance(source, FilesSource) and sorts_records and not sample.is_complete:
         job = job.with_source(source.model_copy(update={"order_by": None}))  # it loads all records
     plan = resolve_plan(job)
 
+    # The features are checked on random records that have a label.
     most_records = _record_limit(plan, sample)
     records = sample.records
     if draft.label is not None and draft.label.target is not None:
@@ -88,22 +95,25 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     usability.record(len(sample.records) + len(sample.rejected), sample.rejected)
     usability.check(has_ended=True)
     notes = [Note(NoteKind.SETTING, warning) for warning in plan.warnings]
-    notes += _check_features(plan.examples.features, examples, max_unusable or 1)
+    notes += _check_features(plan.examples.features, examples, limit=max_unusable or 1)
 
     # Records that are not sorted yet would be rejected as too far ahead.
-    unlimited = replace(plan, train=replace(plan.train, max_jump_s=None))
-    first = None if sample.is_complete else len(sample.records)
+    without_jump_limit = replace(plan, train=replace(plan.train, max_jump_s=None))
+    # For large data, profile only this many records at the start of each partition, instead of counting them all.
+    first_records = None if sample.is_complete else len(sample.records)
     facts, profile_notes = profile_with_notes(
-        unlimited if is_sorted else plan, first, advises_drop=True
+        without_jump_limit if sorts_records else plan, first_records, advises_drop=True
     )
     if isinstance(facts.rejection, UnusableDataError):
         raise facts.rejection
     value_notes = list(check_values(plan.examples, [examples], advises_drop=True))
     notes += merge_notes(value_notes, profile_notes)
-    if is_sorted:
+    if sorts_records:
         notes = [note for note in notes if note.kind is not NoteKind.TIME_ORDER]
 
-    trial = _train_and_score(unlimited, _in_training_order(plan, records)[:most_records], clock)
+    trial = _train_and_score(
+        without_jump_limit, _in_training_order(plan, records)[:most_records], clock
+    )
     return Trial(trial.summary, merge_notes(draft.notes, [*notes, *trial.notes]))
 
 
@@ -118,8 +128,11 @@ def _record_limit(plan: Plan, sample: Sample) -> int:
 
 
 def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -> Iterator[Note]:
-    """Yield warnings about invalid values and IDs that do not recur. Raises InitError if too many are invalid."""
-    reason_by_flag = {}
+    """Yield warnings about invalid values and IDs that do not recur. Raises InitError if too many are invalid.
+
+    limit: The share of invalid examples that training tolerates.
+    """
+    reason_by_flag = {}  # a flag is the --drop option that removes a feature
     invalid = set[int]()
     row_id_flags = []
     for feature in spec.input_features:
@@ -133,7 +146,7 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
             if len(pa.array(fids).unique()) > max(_ROW_ID_SHARE * len(fids), _FEWEST_EXAMPLES):
                 row_id_flags.append(flag)
         elif isinstance(feature, Numeric | Vector):
-            feature.extract(rows)
+            feature.extract(rows)  # this adds the invalid rows to `rows.rejections`
         if len(rows.rejections) > _BLAMED_SHARE * rows.size:
             reason_by_flag[flag] = next(iter(rows.rejections.values())).reason
             invalid.update(rows.rejections)
@@ -144,7 +157,9 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
             f"{'; '.join([*reason_by_flag.values()][:3])}. Give --kind COLUMN=KIND, or {' '.join(reason_by_flag)}"
         )
         # Like training, tolerate fewer than ten invalid records, unless they are the majority.
-        if len(invalid) > min(len(examples) / 2, max(limit * len(examples), 9)):
+        is_majority = len(invalid) > len(examples) / 2
+        exceeds_limit = len(invalid) > limit * len(examples) and len(invalid) >= 10
+        if is_majority or exceeds_limit:
             raise InitError(problem)
         yield Note(NoteKind.SKIPPED_RECORDS, problem)
 
@@ -159,7 +174,10 @@ def _check_features(spec: FeatureSpec, examples: pa.RecordBatch, limit: float) -
 
 
 def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
-    """Sort records by their time, if they have one. If the job may shuffle, ties are shuffled as whole slates."""
+    """Sort records by their time, if they have one, and drop those with an invalid time.
+
+    If the job may shuffle, ties are shuffled as whole slates.
+    """
     features = plan.examples.features
     time = plan.examples.event_time
     keys = np.arange(len(records))
@@ -176,6 +194,7 @@ def _in_training_order(plan: Plan, records: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial:
+    """Train on the first records and score the others. A job without labels trains on all of them."""
     if not len(records):
         raise InitError("no sampled record has both a label and a time; give --time none")
     table = pa.Table.from_batches([records])
@@ -230,10 +249,9 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     if np.count_nonzero(weights) < _FEWEST_EXAMPLES:
         return Trial("too few remain for a test", [])
 
-    # Row 0 is the model, and row 1 is the constant.
-    predictions = np.array(
-        [scores, np.full_like(scores, engine.ledger.metrics.totals().click_rate or 0)]
-    )
+    # In `predictions` and `losses`, row 0 is the model, and row 1 is the constant.
+    mean_label = engine.ledger.metrics.totals().click_rate or 0
+    predictions = np.array([scores, np.full_like(scores, mean_label)])
     name = "mean squared error"
     losses = (predictions - labels) ** 2
     is_binary = not plan.examples.label.loss.of_numbers

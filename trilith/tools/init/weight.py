@@ -48,12 +48,14 @@ def counts_examples(column: ColumnProfile, label: Label, others: Iterable[Column
         return False
 
     if not label.is_binary:
-        # Labels with few decimals give integers by chance, also with the weights of other rows.
+        # Rates give integers if multiplied by their counts. Labels with few decimals may do so by chance, but then
+        # also with wrong counts.
         return are_rates(labels, weights) and not are_rates(labels, weights + 1)
 
     # Number the distinct combinations of feature values. Renumbering after each column prevents an overflow.
     cells = np.zeros(len(labels), np.int64)
     for other in others:
-        keys = cells * (len(other.values) + 1) + other.codes[used] + 1
+        codes = other.codes[used] + 1  # a missing value has the code -1, which becomes 0
+        keys = cells * (len(other.values) + 1) + codes
         cells = np.unique(keys, return_inverse=True)[1]
     return is_aggregated(cells, labels, weights)
