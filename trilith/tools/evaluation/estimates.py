@@ -16,10 +16,13 @@ import numpy as np
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
 
+# Estimates get a warning if the effective sample size is below this many requests.
 _LEAST_EFFECTIVE = 100
 # The mean weight may miss 1 by this much, as with rounded propensities, or by this many standard errors.
 _WEIGHT_TOLERANCE = 0.03
 _WEIGHT_ERRORS = 4
+# This lower bound on a divisor prevents a division by zero if all weights are 0.
+_TINY = 1e-300
 
 
 class Estimate(NamedTuple):
@@ -72,7 +75,7 @@ class Estimates:
 def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     """Estimate the target policy's reward. The confidence intervals need a few dozen rewards."""
     count = int(log.requests[-1]) + 1
-    starts = np.searchsorted(log.requests, np.arange(count))
+    starts = np.searchsorted(log.requests, np.arange(count))  # each request's first row
     ratios = log.targets / log.propensities
     weights, weights_above = _cumulative_products(ratios, log.requests, starts)
 
@@ -86,12 +89,13 @@ def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
         margin = float(values.std(ddof=1) * margin_per_deviation)
         return Estimate(value, value - margin, value + margin)
 
-    # SNIPS is Σ w r / Σ w at each position.
+    # SNIPS is Σ w r / Σ w at each position. `places` has each row's position in its request, from 0.
     places = np.arange(len(weights)) - starts[log.requests]
     rows_per_place = np.bincount(places)
-    mean_weights = np.maximum(np.bincount(places, weights) / rows_per_place, 1e-300)
+    mean_weights = np.maximum(np.bincount(places, weights) / rows_per_place, _TINY)
     snips = np.bincount(places, weights * log.rewards) / rows_per_place / mean_weights
-    # Linearize with the delta method, separately for each position.
+    # The delta method gives each row a term. A position's terms average to its SNIPS, and their spread gives the
+    # confidence interval.
     snips_terms = snips[places] + weights * (log.rewards - snips[places]) / mean_weights[places]
 
     # Doubly robust: the model's estimate for the target policy, plus the model's weighted error.
@@ -101,8 +105,9 @@ def estimate_reward(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
         robust = mean_with_interval(sum_by_request(weights_above * log.expected + weighted_errors))
 
     # A whole slate has the weight of its last position. The effective size is (Σ w)² / Σ w².
-    slate_weights = weights[np.append(starts[1:], len(weights)) - 1]
-    effective = float(slate_weights.sum() ** 2 / max((slate_weights**2).sum(), 1e-300))
+    last_rows = np.append(starts[1:], len(weights)) - 1
+    slate_weights = weights[last_rows]
+    effective = float(slate_weights.sum() ** 2 / max((slate_weights**2).sum(), _TINY))
     warning = _miscalibration_warning(weights[starts]) or _miscalibration_warning(slate_weights)
     if effective < _LEAST_EFFECTIVE:
         warning = "the policies differ too much for this log: do not trust these estimates"

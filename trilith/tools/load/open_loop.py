@@ -122,7 +122,11 @@ def request_send_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
 
 
 class OpenLoop:
-    """A pool of threads that sends each request when it is due. Each thread has one request in flight."""
+    """A pool of threads that sends each request when it is due. Each thread has one request in flight.
+
+    A thread takes the next request number with the atomic next() of a counter, and alone writes that request's entries
+    in the recording's arrays. `_lock` guards the recording's shared totals. `on_progress` reads without the lock.
+    """
 
     def __init__(
         self, ask: Request, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
@@ -148,15 +152,15 @@ class OpenLoop:
         `on_progress` receives the elapsed seconds and the recording several times a second.
         """
         self._began_s = self._clock.monotonic_s() + _LEAD_S
-        cpu_s = _cpu_s()
-        size = min(self._callers, len(self._due_s))
-        with ThreadPoolExecutor(size, thread_name_prefix="caller") as threads:
-            callers = [threads.submit(self._send_loop, stop) for _ in range(size)]
+        cpu_before_s = _cpu_s()
+        thread_count = min(self._callers, len(self._due_s))
+        with ThreadPoolExecutor(thread_count, thread_name_prefix="caller") as threads:
+            callers = [threads.submit(self._send_loop, stop) for _ in range(thread_count)]
             while wait(callers, _PROGRESS_S).not_done:
                 on_progress(self._elapsed_s(), self.recording)
         for caller in callers:
             caller.result()
-        self.recording.cpu_s = _cpu_s() - cpu_s
+        self.recording.cpu_s = _cpu_s() - cpu_before_s
         self.recording.ended_at_s = self._elapsed_s()
         return self.recording
 

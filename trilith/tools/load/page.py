@@ -58,7 +58,11 @@ def format_milliseconds(value: float | None) -> str:
 
 
 class _Timeline:
-    """Divides a recording into equal intervals by the time at which each request was due."""
+    """Divides a recording into equal intervals by the time at which each request was due.
+
+    is_over, is_responded: For each request, whether it has ended, and whether it has succeeded in time.
+    step_s, middles: The length of an interval, and the time at the middle of each.
+    """
 
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
@@ -67,9 +71,11 @@ class _Timeline:
 
         # A single request may be due at time 0.
         length_s = float(recording.due_s[-1]) or 1.0
-        edges = np.linspace(0.0, length_s, min(_MOST_POINTS, max(2, int(length_s))) + 1)
+        intervals = min(_MOST_POINTS, max(2, int(length_s)))  # about one for each second
+        edges = np.linspace(0.0, length_s, intervals + 1)
         self.step_s = float(edges[1])
         self.middles: list[float] = ((edges[:-1] + edges[1:]) / 2).tolist()
+        # Interval i has the requests _cuts[i]:_cuts[i + 1]. The last one includes the requests at its end.
         self._cuts = np.searchsorted(recording.due_s, edges)
         self._cuts[-1] = len(recording.due_s)
 
@@ -109,16 +115,16 @@ def _latency_plot(timeline: _Timeline) -> Plot:
                 from_zero=True,
             )
         ),
-        (("p50", 0), ("p99", 1), ("slowest", 2)),
+        legend=(("p50", 0), ("p99", 1), ("slowest", 2)),
     )
 
 
 def _rate_plot(timeline: _Timeline) -> Plot:
+    # Each request adds this much to the rate of its interval.
     weights = np.ones(len(timeline.recording.due_s)) / timeline.step_s
-    requested = timeline.make_series(weights, timeline.is_over, np.sum, 0, "due")
-    failed = timeline.make_series(
-        weights, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed"
-    )
+    has_failed = timeline.is_over & ~timeline.is_responded
+    requested = timeline.make_series(weights, timeline.is_over, np.sum, color=0, name="due")
+    failed = timeline.make_series(weights, has_failed, np.sum, color=1, name="failed")
     return Plot.from_chart(
         "Requests per second",
         "Requests are counted at the time they were due.",
@@ -134,13 +140,13 @@ def _distribution_plot(recording: Recording) -> Plot:
         "Latency distribution",
         "The slowest 0.5 % of requests are omitted.",
         latency_chart(latency_ms),
-        (("requests", 0),),
+        legend=(("requests", 0),),
     )
 
 
 def _staleness_plot(timeline: _Timeline) -> Plot:
     line = timeline.make_series(
-        timeline.recording.staleness_s, timeline.is_responded, np.max, 0, "oldest"
+        timeline.recording.staleness_s, timeline.is_responded, np.max, color=0, name="oldest"
     )
     return Plot.from_chart(
         "Age of the weights",

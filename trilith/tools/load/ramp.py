@@ -36,10 +36,10 @@ def find_max_rate(
     wanted: float,
     stop: threading.Event,
 ) -> list[RampStep]:
-    """Double the rate until a load test fails, then bisect. Return the steps in the order measured.
+    """Double or halve the rate until one load test has passed and one has failed, then bisect.
 
-    `measure` runs one load test. `wanted` is the fraction of requests that must meet their deadline. A step
-    that `stop` interrupts is omitted.
+    Return the steps in the order measured, without one that `stop` interrupts. `measure` runs one load test at a rate.
+    `wanted` is the fraction of requests that must meet their deadline.
     """
     steps: list[RampStep] = []
     passing_rate: float | None = None

@@ -1,7 +1,7 @@
 """Replay recorded requests from a file or an event stream.
 
 Three formats work: impressions that a server logged (serve.impressions), any table with the model's columns,
-    and JSON objects with a context and candidates, as `trilith predict --json` prints them.
+and JSON objects with a context and candidates, as `trilith predict --json` prints them.
 """
 
 from __future__ import annotations
@@ -33,8 +33,7 @@ _SPACE = re.compile(r"\s*")
 def read_requests(
     path: str, features: Sequence[pb.Feature], candidates: int
 ) -> Iterator[pb.PredictRequest]:
-    """Yield the packed requests of a file, URL or stream folder in order. Raises SourceSpecError,
-    SourceError.
+    """Yield the packed requests of a file, URL or stream folder in order. Raises SourceSpecError or SourceError.
 
     Consecutive rows with the same request_id form one request. Without that column, every `candidates` rows
     do. Columns that the model does not read are dropped.
@@ -45,9 +44,9 @@ def read_requests(
         for context, rows in objects:
             yield _pack_request(context, rows, multi_valued)
         return
-    for rows in _group_requests(
-        _read_batches(path), {feature.name for feature in features}, candidates, path
-    ):
+
+    names = {feature.name for feature in features}
+    for rows in _group_requests(_read_batches(path), names, candidates, path):
         yield _pack_request({}, rows, multi_valued)
 
 
@@ -93,7 +92,7 @@ def _group_requests(
         has_ids = REQUEST in batch.schema.names
         ids = batch.column(REQUEST).to_pylist() if has_ids else [None] * batch.num_rows
         for row, request_id in zip(batch.select(known).to_pylist(), ids, strict=True):
-            starts_request = request_id != previous_id if has_ids else len(rows) >= size
+            starts_request = (request_id != previous_id) if has_ids else (len(rows) >= size)
             if rows and starts_request:
                 yield rows
                 rows = []

@@ -35,7 +35,7 @@ class LoadSummary:
     latency_ms: Percentiles for successful requests, measured from their scheduled send time.
     failed: The number of failures per gRPC status (or UNSENT). faults: One error message per status.
     staleness_s: The age of the served weights. event_age_s: The age of the newest event they were trained on.
-    epochs: The first and last model version. unknown_ids: Mean IDs without an embedding per response.
+    epochs: The lowest and highest model version. unknown_ids: Mean IDs without an embedding per response.
     late: The fraction of requests sent late. driver_late: The fraction sent late although a thread was free.
     """
 
@@ -84,9 +84,10 @@ class LoadSummary:
 def summarize(recording: Recording) -> LoadSummary:
     """Compute the metrics of all requests that were due before the test ended."""
     statuses = np.array(recording.statuses)
-    due = statuses != ""
+    due = statuses != ""  # a request keeps the empty status if the test was stopped before it
     responded = statuses == OK
     sent = due & (statuses != UNSENT)
+    # An unsent request has no start, so it lags until it was given up.
     lag_s = np.where(sent, recording.begun_s, recording.ended_s) - recording.due_s
     late = due & (lag_s > _LATE_S)
 

@@ -58,7 +58,8 @@ class SyntheticRequests:
     def _random_values(
         self, feature: pb.Feature, n: int, shortest: int, rng: np.random.Generator
     ) -> list[Any]:
-        if feature.size:
+        """Return a feature's values for n examples. A list has at least `shortest` entries."""
+        if feature.size:  # only a vector has a size
             return [*rng.normal(size=(n, feature.size)).round(3)]
         if "text" in feature.kind:
             return [f"title {number}" for number in rng.integers(_TEXTS, size=n)]

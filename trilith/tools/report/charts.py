@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64
 
+# Matches a value format such as "{:+,.2f} ms". The groups are the sign, the number of decimals and the unit.
 _FORMAT = re.compile(r"\{:(\+?),?\.(\d)f\}(.*)")
 # The significant digits of plotted values. More would not be visible, because one pixel is 1/400 of a chart's range.
 _DIGITS = 6

@@ -16,6 +16,7 @@ HEIGHT = 300
 RIGHT = WIDTH - 14
 TOP = 16
 BOTTOM = HEIGHT - 46
+# The distance between ticks is one of these numbers times a power of ten.
 _ROUND_STEPS = (1.0, 2.0, 2.5, 5.0, 10.0)
 # The width reserved for names, and how many characters fit in it.
 _LEFT = 218
@@ -55,7 +56,9 @@ def _draw_axis(axis: Axis, label: str) -> Iterable[str]:
     """Yield the grid with its ticks, the zero line and the label."""
     for tick in axis.ticks:
         x = axis.to_pixel(tick)
-        anchor = "end" if x > RIGHT - 4 else "middle"
+        anchor = (
+            "end" if x > RIGHT - 4 else "middle"
+        )  # keeps the last tick's text inside the drawing
         yield svg_element("line", x1=x, x2=x, y1=TOP, y2=BOTTOM, class_="grid")
         yield svg_text(axis.format_tick(tick), x, BOTTOM + 18, text_anchor=anchor, class_="tick")
 
@@ -101,7 +104,9 @@ class Axis:
         """Format a tick, using k and M for large numbers."""
         step = self.ticks[1] - self.ticks[0] if len(self.ticks) > 1 else self.high - self.low
         for size, unit in ((1e6, " M"), (1e3, " k")):
-            if max(abs(self.low), abs(self.high)) >= 10 * size and step >= size / 20:
+            is_large = max(abs(self.low), abs(self.high)) >= 10 * size
+            fits_two_decimals = step >= size / 20
+            if is_large and fits_two_decimals:
                 text = f"{tick / size:.2f}".rstrip("0").rstrip(".")
                 return f"{text}{unit}" if tick else "0"
         return f"{tick:,.{self.decimals}f}"
@@ -109,11 +114,12 @@ class Axis:
 
 def build_axis(low: float, high: float, begin: float, end: float) -> Axis:
     """Return an axis that covers low..high in roughly five round steps, starting and ending on a tick."""
-    if not high > low:
+    if not high > low:  # widen an empty range
         margin = abs(low) * 0.05 or 0.5
         low = low - margin
         high = high + margin
     step = _round_tick_step((high - low) / 5)
+    # The ticks are the multiples first..last of the step. 1e-9 keeps a rounding error from adding a tick.
     first = math.floor(low / step + 1e-9)
     last = math.ceil(high / step - 1e-9)
     ticks = tuple(number * step for number in range(first, last + 1))

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import WindowSummary
 
+# The results that only a job with labels has, and those that only a job with several workers has.
 _OF_LABELS = (
     "click_rate",
     "auc",
@@ -76,13 +77,13 @@ def _overall_metrics(metrics: ProgressiveMetrics) -> dict[str, Any]:
     totals = metrics.totals()
     if metrics.spec.has_labels:
         results |= {name: getattr(totals, name) for name in _OF_LABELS}
-    if totals.errors is not None:
+    if totals.errors is not None:  # the label is numeric
         results |= totals.to_dict()
 
     ranking = metrics.ranking()
     if ranking is not None:
         results |= ranking.to_dict()
-    baseline = metrics.plain_order()
+    baseline = metrics.plain_order()  # ranks the items by their popularity
     if baseline is not None:
         results |= {**baseline.metrics(), "recent_clicks": baseline.rule}
     if metrics.retrieval is not None:

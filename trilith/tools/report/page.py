@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from trilith.tools.report.charts import LineChart, Series
     from trilith.worker.metrics.verdict import Verdict
 
+# The most tiles in one row.
 _MOST_ACROSS = 6
 _STYLES = ("palette.css", "uplot.css", "charts.css", "report.css")
 _SCRIPTS = ("uplot.js", "charts.js", "report.js")
@@ -36,6 +37,8 @@ class Tile:
 
 @dataclass(frozen=True, slots=True)
 class Plot:
+    """A figure of a report. `drawing` is HTML or SVG, and is not escaped."""
+
     title: str
     caption: str
     drawing: str
@@ -120,7 +123,10 @@ def render_page(page: Page) -> str:
 
 def _tiles_per_row(tiles: int) -> int:
     """Return the number of tiles per row that makes the rows most even."""
-    return max(1, math.ceil(tiles / math.ceil(tiles / _MOST_ACROSS))) if tiles else 1
+    if not tiles:
+        return 1
+    rows = math.ceil(tiles / _MOST_ACROSS)
+    return math.ceil(tiles / rows)
 
 
 def _render_scripts(plots: Sequence[Plot]) -> str:

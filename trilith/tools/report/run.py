@@ -57,22 +57,22 @@ def windows_to_points(
     windows: list[WindowSummary], *, most: int = _MOST_POINTS, least: int = _LEAST_EXAMPLES
 ) -> list[Point]:
     """Merge adjacent metric windows into about `most` chart points of at least `least` examples each."""
-    examples = sum(window.metrics.examples for window in windows)
-    examples_per_point = max(least, examples / most)
+    examples_per_point = max(least, _count_examples(windows) / most)
     groups: list[list[WindowSummary]] = [[]]
     for window in windows:
-        if sum(window.metrics.examples for window in groups[-1]) >= examples_per_point:
+        if _count_examples(groups[-1]) >= examples_per_point:
             groups.append([])
         groups[-1].append(window)
 
     # A last group that is too small joins the previous one.
-    if (
-        len(groups) > 1
-        and sum(window.metrics.examples for window in groups[-1]) < examples_per_point
-    ):
+    if len(groups) > 1 and _count_examples(groups[-1]) < examples_per_point:
         last = groups.pop()
         groups[-1] += last
     return [_merge_into_point(group) for group in groups if group]
+
+
+def _count_examples(windows: list[WindowSummary]) -> int:
+    return sum(window.metrics.examples for window in windows)
 
 
 def _merge_into_point(windows: list[WindowSummary]) -> Point:

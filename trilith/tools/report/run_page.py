@@ -1,4 +1,8 @@
-"""The HTML report that every training command writes."""
+"""The HTML report that every training command writes.
+
+A MetricSummary has `errors` only if the label is numeric, and its `click_rate` is then the mean label. A function that
+returns a list of tiles or tables returns an empty one if the run lacks their metrics.
+"""
 
 from __future__ import annotations
 
@@ -69,15 +73,20 @@ def build_run_report(run: Run, results: Mapping[str, object], *, subtitle: str =
         metrics=tuple(
             (name, format_by_unit(name, value))
             for name, value in results.items()
-            if isinstance(value, int | float)
-            and not isinstance(value, bool)
-            and (name != "event_ts_us" or run.record_us is None)  # omit a simulated event time
+            if _is_listed(run, name, value)
         ),
         sources=(
             ("The model recipe", format_recipe(run.final.recipe)),
             ("The job file", run.job_text),
         ),
     )
+
+
+def _is_listed(run: Run, name: str, value: object) -> bool:
+    """Return whether the report lists a result, as it does all numbers except a simulated event time."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    is_simulated_time = name == "event_ts_us" and run.record_us is not None
+    return is_number and not is_simulated_time
 
 
 def run_tiles(run: Run) -> tuple[Tile, ...]:
@@ -147,7 +156,7 @@ def _classification_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
             "Log loss",
             formatting.format_metric(total.log_loss),
             f"base-rate baseline: {formatting.format_metric(total.base_rate_log_loss)}",
-            None if total.normalized_entropy is None else total.normalized_entropy < 1,
+            good=None if total.normalized_entropy is None else total.normalized_entropy < 1,
         ),
         Tile(
             "Normalized entropy",
@@ -160,7 +169,9 @@ def _classification_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
             "Calibration",
             formatting.format_metric(total.calibration, 3),
             "1 is perfect",
-            None if total.calibration is None else abs(total.calibration - 1) <= _CALIBRATED_WITHIN,
+            good=None
+            if total.calibration is None
+            else abs(total.calibration - 1) <= _CALIBRATED_WITHIN,
         ),
     )
 
@@ -173,7 +184,7 @@ def _regression_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile,
             "Root mean squared error",
             formatting.format_amount(errors.rmse),
             f"mean baseline: {formatting.format_amount(errors.of_baseline(mean))}",
-            None if share is None else share < 1,
+            good=None if share is None else share < 1,
         ),
         Tile(
             "Mean absolute error",
@@ -235,7 +246,7 @@ def _baseline_tile(name: str, value: float | None, rule: str, baseline: float | 
         name,
         formatting.format_metric(value),
         f"by {rule}: {formatting.format_metric(baseline)}",
-        is_better,
+        good=is_better,
     )
 
 
@@ -277,6 +288,7 @@ def _group_tables(run: Run) -> list[DataTable]:
     tables = []
     for column in run.metrics.spec.group_by:
         groups = run.metrics.groups(column)
+        # A model that optimizes only an order is not calibrated, so its loss is not rated.
         worse = frozenset(
             number
             for number, metrics in enumerate(groups.values())

@@ -24,28 +24,34 @@ SINCE_START = "seconds since the start"
 _LEAST_POINTS = 3
 # Progress is sampled twice a second. Shorter runs get no plots of rows and speed.
 _LEAST_SAMPLES = 8
-# The frozen model sees only a sample, so use fewer and larger points.
+# The frozen model sees only a sample, so its plot has at most this many points, with at least this many examples each.
 _MOST_COMPARED = 24
 _LEAST_COMPARED = 200
 # The hit rate of fewer requests is mostly noise.
 _LEAST_REQUESTS = 100
-# Workers report their counts intermittently, so shorter steps would be noisy.
+# The most points in a plot of speed, traffic or retrieval. Workers report their counts intermittently, so shorter
+# steps would be noisy.
 _MOST_STEPS = 60
+# The indexes of colors in the page's palette.
+_MODEL_COLOR = 0
+_BASELINE_COLOR = 1
 
 
 def run_plots(run: Run) -> tuple[Plot, ...]:
     """Return a run's plots, most important first, omitting plots with too little data."""
     points = windows_to_points(run.metrics.windows())
     plots = closed_loop_plots(run) + _retrieval_plots(run)
-    if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
-        plots += [_error_plot(run, points), _mean_prediction_plot(run, points)]
-    elif len(points) >= _LEAST_POINTS:
-        plots += [
-            _log_loss_plot(run, points),
-            *freshness_plot(run),
-            _auc_plot(run, points),
-            _calibration_plot(run, points),
-        ]
+    if len(points) >= _LEAST_POINTS:
+        has_numeric_label = points[0].metrics.errors is not None
+        if has_numeric_label:
+            plots += [_error_plot(run, points), _mean_prediction_plot(run, points)]
+        else:
+            plots += [
+                _log_loss_plot(run, points),
+                *freshness_plot(run),
+                _auc_plot(run, points),
+                _calibration_plot(run, points),
+            ]
     if len(run.history) >= _LEAST_SAMPLES:
         if run.metrics.spec.has_labels:
             plots.append(embedding_count_plot(run.history))
@@ -61,7 +67,7 @@ def closed_loop_plots(run: Run) -> list[Plot]:
 
     # Merge consecutive periods until they have enough requests, and plot them at their middle.
     least_requests = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
-    points = {}
+    points = {}  # the merged traffic, by its time in seconds
     starts_s = []
     merged = Traffic()
     for start_s, traffic in earnings.periods(earnings.spec.pending_s):
@@ -81,7 +87,8 @@ def closed_loop_plots(run: Run) -> list[Plot]:
         ),
     ):
         label = name.replace("_", " ")
-        line = Series(label, [*points], [getattr(traffic, name) for traffic in points.values()], 0)
+        values = [getattr(traffic, name) for traffic in points.values()]
+        line = Series(label, list(points), values, _MODEL_COLOR)
         if sum(y is not None for y in line.ys) >= _LEAST_POINTS:
             chart = LineChart(
                 label, "event time, UTC", label, (line,), "{:.4f}", from_zero=True, x_is_time=True
@@ -107,9 +114,11 @@ def _retrieval_plots(run: Run) -> list[Plot]:
         (f"HR@{metrics.k}", "hit_rate", "The share of events whose item was recommended"),
         (f"NDCG@{metrics.k}", "ndcg", "Like the hit rate, but a hit counts less at a lower rank"),
     ):
-        model = Series("model", xs, [getattr(window.summary, name) for window in points], 0)
+        model = Series(
+            "model", xs, [getattr(window.summary, name) for window in points], _MODEL_COLOR
+        )
         others = [getattr(window.summary, f"popular_{name}") for window in points]
-        popular = Series("recently popular", xs, others, 1, dashed=True)
+        popular = Series("recently popular", xs, others, _BASELINE_COLOR, dashed=True)
         plots.append(
             Plot.from_chart(
                 f"{title} over all items",
@@ -122,9 +131,13 @@ def _retrieval_plots(run: Run) -> list[Plot]:
 
 
 def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _metric_series("model", run, points, lambda metrics: metrics.log_loss, 0)
+    model = _metric_series("model", run, points, lambda metrics: metrics.log_loss, _MODEL_COLOR)
     rate = _metric_series(
-        "base-rate baseline", run, points, lambda metrics: metrics.base_rate_log_loss, 1
+        "base-rate baseline",
+        run,
+        points,
+        lambda metrics: metrics.base_rate_log_loss,
+        _BASELINE_COLOR,
     )
     return Plot.from_chart(
         "Log loss against the base-rate baseline",
@@ -135,8 +148,8 @@ def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 
 def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _metric_series("model", run, points, _rmse, 0)
-    mean = _metric_series("mean baseline", run, points, _rmse_of_baseline, 1)
+    model = _metric_series("model", run, points, _rmse, _MODEL_COLOR)
+    mean = _metric_series("mean baseline", run, points, _rmse_of_baseline, _BASELINE_COLOR)
     return Plot.from_chart(
         "Error against the mean baseline",
         "Root mean squared error; each example is predicted before it is trained on. The dashed line "
@@ -147,9 +160,11 @@ def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 def _mean_prediction_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _metric_series(
-        "mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0
+        "mean prediction", run, points, lambda metrics: metrics.mean_prediction, _MODEL_COLOR
     )
-    labels = _metric_series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
+    labels = _metric_series(
+        "mean label", run, points, lambda metrics: metrics.click_rate, _BASELINE_COLOR
+    )
     return Plot.from_chart(
         "Mean prediction and mean label",
         "A gap between the lines means that the model predicts too high or too low.",
@@ -180,7 +195,7 @@ def freshness_plot(run: Run) -> list[Plot]:
         return []
 
     age = format_duration(freshness.frozen_s)
-    live = _metric_series("live", run, live_points, lambda metrics: metrics.log_loss, color=0)
+    live = _metric_series("live", run, live_points, lambda metrics: metrics.log_loss, _MODEL_COLOR)
     frozen = _metric_series(
         f"frozen {age} before", run, frozen_points, lambda metrics: metrics.log_loss, color=3
     )
@@ -195,7 +210,7 @@ def freshness_plot(run: Run) -> list[Plot]:
 
 
 def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _metric_series("model", run, points, lambda metrics: metrics.auc, 0)
+    model = _metric_series("model", run, points, lambda metrics: metrics.auc, _MODEL_COLOR)
     return Plot.from_chart(
         "AUC",
         "The probability that a positive example scores above a negative one. Random scores give 0.5.",
@@ -204,7 +219,7 @@ def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 
 def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
-    model = _metric_series("model", run, points, lambda metrics: metrics.calibration, 0)
+    model = _metric_series("model", run, points, lambda metrics: metrics.calibration, _MODEL_COLOR)
     return Plot.from_chart(
         "Calibration",
         "Sum of predictions divided by positives. Above 1 the model overpredicts, and below 1 it "
@@ -221,12 +236,12 @@ def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 def embedding_count_plot(history: Sequence[RunProgress]) -> Plot:
     times = [progress.elapsed_s for progress in history]
-    lines = [Series("live", times, [progress.rows for progress in history], 0)]
+    lines = [Series("live", times, [progress.rows for progress in history], color=0)]
     if any(progress.rows_expired for progress in history):
         admitted = [p.rows_admitted for p in history]
         expired = [p.rows_expired for p in history]
-        lines.append(Series("admitted so far", times, admitted, 2))
-        lines.append(Series("expired so far", times, expired, 1))
+        lines.append(Series("admitted so far", times, admitted, color=2))
+        lines.append(Series("expired so far", times, expired, color=1))
     return Plot.from_chart(
         "Embeddings",
         "Each ID has an embedding from its admission until it expires.",
@@ -243,9 +258,8 @@ def embedding_count_plot(history: Sequence[RunProgress]) -> Plot:
 
 def throughput_plot(history: Sequence[RunProgress]) -> Plot:
     # Skip the final sample, which adds all unreported examples at once.
-    steps = list(
-        pairwise(_downsample_history([sample for sample in history if not sample.finished]))
-    )
+    samples = _downsample_history([sample for sample in history if not sample.finished])
+    steps = list(pairwise(samples))
     speed = Series(
         "examples per second",
         [later.elapsed_s for _, later in steps],
@@ -253,7 +267,7 @@ def throughput_plot(history: Sequence[RunProgress]) -> Plot:
             max(0, later.examples - earlier.examples) / (later.elapsed_s - earlier.elapsed_s)
             for earlier, later in steps
         ],
-        0,
+        color=0,
     )
     return Plot.from_chart(
         "Speed",
@@ -281,11 +295,16 @@ def _metric_series(
     metric_of: Callable[[MetricSummary], float | None],
     color: int,
 ) -> Series:
-    """Return a metric's line. Baselines have the color 1, and are dashed."""
-    per_record_s = 1.0 if run.record_us is None else run.record_us / 1e6
-    xs = [point.at_s / per_record_s for point in points]
+    """Return a metric's line. A baseline's line is dashed."""
+    # The x axis counts seconds, or records if the stream has no event times.
+    x_unit_s = 1.0 if run.record_us is None else run.record_us / 1e6
+    xs = [point.at_s / x_unit_s for point in points]
     return Series(
-        name, xs, [metric_of(point.metrics) for point in points], color, dashed=color == 1
+        name,
+        xs,
+        [metric_of(point.metrics) for point in points],
+        color,
+        dashed=color == _BASELINE_COLOR,
     )
 
 

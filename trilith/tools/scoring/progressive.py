@@ -1,4 +1,8 @@
-"""Collect the predictions that a training run's metrics score, and write them in the order of the input."""
+"""Collect the predictions that a training run's metrics score, and write them in the order of the input.
+
+Training identifies a record by its partition and offset, but the output needs its number in the input file. The two
+differ if a file is split into several partitions, sorted or shuffled, or if negatives are drawn for its records.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +57,16 @@ class _Rows(NamedTuple):
 
     partition: str
     offsets: I64
-    in_file: I64  # see MicroBatch.file_records()
-    items: I64
+    in_file: I64  # each record's number in its file if the file is shuffled, or else -1
+    items: I64  # each example's index in its record's lists, or _NO_ITEM
     predictions: F32 | str
 
 
 class ProgressivePredictions:
-    """A disk-backed collection of the predictions of one training run. add() is thread-safe."""
+    """A disk-backed collection of the predictions of one training run. add() is thread-safe.
+
+    `_lock` guards all mutable state during training. write() runs after the last add(), and so takes no lock.
+    """
 
     def __init__(self, job: LoadedJob, plan: Plan, folder: Path) -> None:
         """`folder` must not exist yet. It holds temporary files, and the caller deletes it."""
@@ -81,7 +88,7 @@ class ProgressivePredictions:
 
     def add(self, records: MicroBatch, predictions: F32 | None) -> None:
         """Collect a batch's predictions and rejected records. `predictions` is None if the batch was dropped."""
-        numbers, offsets = records.sources()
+        partition_indexes, offsets = records.sources()
         items = records.item_indices()
         in_file = records.file_records()
         parts = [
@@ -94,11 +101,11 @@ class ProgressivePredictions:
             )
             for record in records.rejected
         ]
-        for number in np.unique(numbers).tolist():
-            rows = numbers == number
+        for index in np.unique(partition_indexes).tolist():
+            rows = partition_indexes == index
             values = _DROPPED if predictions is None else predictions[rows]
             parts.append(
-                _Rows(records.partitions[number], offsets[rows], in_file[rows], items[rows], values)
+                _Rows(records.partitions[index], offsets[rows], in_file[rows], items[rows], values)
             )
 
         with self._lock:
@@ -147,12 +154,12 @@ class ProgressivePredictions:
         numbering = self._get_numbering(partition)
         width = len(self._prediction_columns)
 
-        # Map offsets to record numbers in the input file, by undoing negative sampling, shuffling and sorting.
-        # Each record is followed by its drawn negatives, so the remainder is 0 for the record itself. `in_file` has a
-        # shuffled record's number in the whole file, and is -1 otherwise. `order` counts from the partition's start.
         offsets = np.concatenate([part.offsets for part in parts])
-        records, drawn = np.divmod(offsets, self._offsets_per_record)
         in_file = np.concatenate([part.in_file for part in parts])
+
+        # Each record is followed by its drawn negatives, so the remainder `drawn` is 0 for the record itself.
+        records, drawn = np.divmod(offsets, self._offsets_per_record)
+        # Undo the shuffling, and then the sorting. Both steps count the records from the partition's start.
         records = np.where(in_file < 0, records, in_file - numbering.first)
         if numbering.order is not None:
             records = numbering.order[records]
@@ -192,6 +199,7 @@ class ProgressivePredictions:
         if partition not in self._numberings:
             file_name = _file_display_name(partition)
             if file_name not in self._file_indexes:
+                # Number all new files in the source's order. The source may no longer list this file.
                 for name in (*map(_file_display_name, self._source.partitions()), file_name):
                     self._file_indexes.setdefault(name, len(self._file_indexes))
             first = FilePart.from_name(partition).first
@@ -202,6 +210,7 @@ class ProgressivePredictions:
         return self._numberings[partition]
 
     def _record_order(self, partition: str) -> I64 | None:
+        """Return the original position of the record at each offset, or None if the partition is not sorted."""
         stage = parse_stage_partition(partition)
         is_history = stage is not None and stage[0] == "history"
         if not (self._sorts_history if is_history else self._sorts_source):
@@ -222,7 +231,7 @@ def _sort_and_deduplicate(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Sort rows by record and item. If a rollback made the run score an example again, keep the last row."""
     records = batch.column(RECORD).to_numpy()
     items = batch.column(ITEM).fill_null(_NO_ITEM).to_numpy()
-    order = np.lexsort((items, records))
+    order = np.lexsort((items, records))  # the sort is stable, so later rows stay later
     is_last = np.append((np.diff(records[order]) != 0) | (np.diff(items[order]) != 0), True)
     return batch.take(arrow_array(order[is_last]))
 

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.assembly.explode import ExplodeSpec
 
-# A date in too large a unit, such as a spreadsheet's day number, falls in 1970. So do streams that count from 0.
+# A date in too large a unit, such as a spreadsheet's day number, falls in 1970, and is rejected. Streams that count
+# from 0 fall there too, so this applies only if the model's own events are from 1990 or later.
 _YEAR_1971_US = 31_536_000_000_000
 _YEAR_1990_US = 631_152_000_000_000
 
@@ -34,9 +35,13 @@ _YEAR_1990_US = 631_152_000_000_000
 class ScoringExamples:
     """The n examples of a chunk of records, in file order, of which m can be scored.
 
-    rows: Each example's row in the chunk, int64[n], ascending. items: Its 0-based index in that row's lists.
-    batch: The features of the m examples that can be scored. usable: Their indices, int64[m].
-    unusable: Why examples were rejected, by index. without: Why rows yielded no example, by row.
+    columns, event_ts_us: The input values and the time of each of the n examples.
+    rows: Each example's row in the chunk, int64[n], ascending.
+    items: Each example's 0-based index in that row's lists.
+    batch: The features of the m examples that can be scored.
+    usable: Their indices among the n examples, int64[m]. They are grouped by slate if `slates` is set.
+    unusable: Why examples were rejected, by index.
+    without: Why rows yielded no example, by row.
     slates: The slate boundaries in `batch`, or None if predictions do not depend on slates.
     """
 
@@ -56,6 +61,8 @@ class ExampleReader:
 
     answers: The names of the model's outputs. slate_columns: The columns that group records into slates.
     lacks_slates: True if predictions depend on slates, but the file has no slate column and no item lists.
+    lacks_time: True if a feature reads the time, but the file has no time column.
+    value: The job's rule for an expected value of the outputs, or None.
     """
 
     def __init__(
@@ -122,7 +129,9 @@ class ExampleReader:
             rows_without_examples = {
                 row: rejection.reason for row, rejection in exploded.rejections.items()
             }
-            if self._explode.label_after is not None:
+            if (
+                self._explode.label_after is not None
+            ):  # each item must end with a label, as in N12-0
                 mark = self._explode.label_after
                 unmarked = np.flatnonzero(null_mask(columns.column(LABEL))).tolist()
                 unusable = dict.fromkeys(unmarked, f"explode: an item has no {mark!r}")
@@ -150,11 +159,13 @@ class ExampleReader:
                 times[usable] = earliest
                 extracted = self._features.extract(columns, times, requested=True)
 
+        # `rows` ascends, so the search finds the first example of each example's row.
+        items = np.arange(len(rows)) - np.searchsorted(rows, rows)
         batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
         return ScoringExamples(
             columns=columns,
             rows=rows,
-            items=np.arange(len(rows)) - np.searchsorted(rows, rows),
+            items=items,
             event_ts_us=times,
             batch=select_rows(batch, usable) if unusable or slates is not None else batch,
             usable=usable,
@@ -179,7 +190,10 @@ class ExampleReader:
 def _unlabeled_explode_spec(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
     """Return the rule that expands list columns into one unlabeled example per item, or None if unneeded."""
     spec = examples.explode
-    if spec is None or next(iter(spec.lists.values())) not in available:
+    if spec is None:
         return None
+    items_column = next(iter(spec.lists.values()))  # the first list has the shown items
+    if items_column not in available:
+        return None  # the file has one row for each item already
     repeated = tuple(name for name in spec.repeated if name in examples.features.request_columns)
     return replace(spec, positive_in=None, positive_at=None, repeated=repeated)

@@ -77,15 +77,18 @@ def regroup_by_slate(
             names=[*columns.schema.names, _OFFSET],
         )
         spill.add(rows, (slate_keys(columns) % np.uint64(_FILES)).astype(np.int64))
-        # Unreadable records belong to no slate.
+        # Unreadable records belong to no slate, so pass them on at once, in a chunk without rows.
         yield replace(chunk, span=no_span, offsets=chunk.offsets[:0], columns=columns.slice(0, 0))
 
     # Each file has whole slates. Cut it at the first slate after every DEFAULT_CHUNK_ROWS rows.
     for rows in spill.drain():
         keys = slate_keys(rows)
         order = np.argsort(keys, kind="stable")
+        # equal_run_bounds() returns the start of each run of equal values, followed by the length.
         slate_starts = equal_run_bounds(keys[order])[:-1]
-        cuts = slate_starts[equal_run_bounds(slate_starts // DEFAULT_CHUNK_ROWS)[1:-1]]
+        chunk_of_slate = slate_starts // DEFAULT_CHUNK_ROWS
+        first_slates = equal_run_bounds(chunk_of_slate)[:-1]
+        cuts = slate_starts[first_slates[1:]]
         for part in np.split(order, cuts):
             records = rows.take(arrow_array(np.sort(part)))
             yield EventChunk(

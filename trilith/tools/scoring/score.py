@@ -75,8 +75,9 @@ def score_records(
     counts = ScoreCounts()
     types = output_columns(reader, keep)
 
-    def score_chunks(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
-        for chunk in whole:
+    def score_chunks(unscored: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
+        """Yield the results of _score_chunk(), and add them to `counts`."""
+        for chunk in unscored:
             examples = reader.build_examples(chunk) if len(chunk.offsets) else None
             records, rows = _score_chunk(chunk, examples, reader, scorer, keep)
             counts.records += len(chunk.offsets) + len(chunk.rejected) + chunk.skipped
@@ -95,13 +96,14 @@ def score_records(
     # Predictions are held as float64, which keeps their short decimal form.
     schema = pa.schema(types | dict.fromkeys(prediction_columns(reader), pa.float64()))
     with TemporaryDirectory(prefix="trilith-") as folder:
-        unscored = Spill(Path(folder, "records"))
+        by_slate = Spill(Path(folder, "records"))
         unsorted = Spill(Path(folder, "predictions"))
-        for records, rows in score_chunks(regroup_by_slate(chunks, reader.slate_keys, unscored)):
+        for records, rows in score_chunks(regroup_by_slate(chunks, reader.slate_keys, by_slate)):
             batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
             unsorted.add(batch, records // SORTED_AT_ONCE)
         for batch in unsorted.drain():
-            order = np.argsort(batch.column(len(types)).to_numpy(), kind="stable")
+            record_numbers = batch.column(len(types)).to_numpy()  # the extra column
+            order = np.argsort(record_numbers, kind="stable")
             for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):
                 part = arrow_array(order[begin : begin + DEFAULT_CHUNK_ROWS])
                 writer.write(batch.select(range(len(types))).take(part).to_pydict())
@@ -121,8 +123,9 @@ def _score_chunk(
     chunk_rows: list[int] = []  # ends before the unreadable records
     items: list[int | None] = []
     reasons: list[str | None] = []
-    predicted: dict[int, list[str]] = {}
+    predicted: dict[int, list[str]] = {}  # by output row, for the usable examples
     if examples is not None:
+        # `unusable` maps examples to their reasons, and `without` does so for the rows that gave no example.
         chunk_rows = [*examples.rows.tolist(), *examples.without]
         items += examples.items.tolist()
         reasons += map(examples.unusable.get, range(len(items)))

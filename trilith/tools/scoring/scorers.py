@@ -48,14 +48,15 @@ class StoredScorer:
 
     def score(self, examples: ScoringExamples) -> F32:
         batch = self._predictor.enrich_batch(examples.batch, examples.slates)
-        size = max(_VALUES_AT_ONCE // max(self._predictor.spec.layout.values_per_example, 1), 1)
+        values_per_example = max(self._predictor.spec.layout.values_per_example, 1)
+        size = max(_VALUES_AT_ONCE // values_per_example, 1)
         if batch.size <= size:
             return self._score_batch(batch)
 
         parts = (
             slice(begin, min(begin + size, batch.size)) for begin in range(0, batch.size, size)
         )
-        return np.concatenate([self._score_batch(batch.slice(part, ())) for part in parts])
+        return np.concatenate([self._score_batch(batch.slice(part, spans=())) for part in parts])
 
     def _score_batch(self, batch: Batch) -> F32:
         self.last = self._predictor.predict_batch(batch)
@@ -86,6 +87,7 @@ class ServedScorer:
         self._model = served.name
 
     def score(self, examples: ScoringExamples) -> F32:
+        # Each part is one request, and has indices into `examples.usable`.
         if examples.slates is None:
             parts = [
                 alike[begin : begin + self._max_candidates]
@@ -95,7 +97,7 @@ class ServedScorer:
         else:
             parts = np.split(np.arange(len(examples.usable)), examples.slates[1:-1])
         scores = np.concatenate([self._request_scores(examples, part) for part in parts])
-        return scores[np.argsort(np.concatenate(parts))]
+        return scores[np.argsort(np.concatenate(parts))]  # back in the order of `usable`
 
     def _group_by_time_features(self, examples: ScoringExamples) -> list[I64]:
         """Group the examples with equal time features, because a request has only one time."""
