@@ -29,6 +29,7 @@ def causal_mask(history: Tensor, lengths: Tensor, heads: int = 1) -> Tensor:
     >>> causal_mask(torch.zeros(1, 3, 8), torch.tensor([2])).int().tolist()
     [[[0, 0, 1], [1, 0, 1], [1, 1, 0]]]
     """
+    # These broadcast to [query, key]. A key with a lower index than the query is newer.
     keys = torch.arange(history.shape[1], device=lengths.device)
     queries = keys[:, None]
     is_hidden = (keys < queries) | (padding_mask(history, lengths)[:, None] & (keys != queries))
@@ -42,6 +43,7 @@ def oldest_first(history: Tensor, lengths: Tensor) -> Tensor:
     [[[1], [2], [0]]]
     """
     size = history.shape[1]
+    # For a length of 2 and a size of 4, the order is [1, 0, 3, 2]: the entries and the padding are reversed separately.
     order = (lengths[:, None] + size - 1 - torch.arange(size, device=lengths.device)) % size
     return history.gather(1, order[..., None].expand_as(history))
 
@@ -51,6 +53,7 @@ def pairwise_loss(logits: Tensor, labels: Tensor, slates: Tensor) -> Tensor:
 
     `logits`, `labels` and the result are `[n, labels]`, and each label is ranked separately.
     """
+    # is_pair[i, j, label] says that example i should rank above example j. Their loss is softplus(logit j - logit i).
     is_pair = (slates[:, None] == slates)[..., None] & (labels[:, None] > labels)
     return (functional.softplus(logits - logits[:, None]) * is_pair).sum(1)
 

@@ -39,6 +39,7 @@ _MOST_PASSES = 256
 _MOST_MISSED_STEPS = 8
 _MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a typical step
 
+# The number of steps that all PyTorch optimizers of this process have begun.
 _optimizer_steps = 0
 _warn = functools.partial(warnings.warn, stacklevel=3)
 
@@ -53,7 +54,10 @@ class _LookupGradient(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """A validated step. See push_with_decay() for the two kinds of weight decay."""
+    """A validated step, with its fields in the order of Storage.step()'s arguments.
+
+    Weight decay either adds l2 * weights to the gradient, or subtracts shrink * weights after the step, as AdamW does.
+    """
 
     total: GradientTotal
     optimizer: Optimizer
@@ -78,12 +82,12 @@ class _NoGradient(torch.Tensor):
 
 
 class Accumulator:
-    """The gradient of one table since its last step. Like a parameter's gradient, it is not copied."""
+    """The gradient of one table since its last step. Like a parameter's gradient, it is left out of copies and pickles."""
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
         self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
-        self.hooks: OrderedDict[int, Any] = OrderedDict()
+        self.hooks: OrderedDict[int, Any] = OrderedDict()  # the user's, from Handle.register_hook()
 
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
@@ -97,9 +101,13 @@ class Accumulator:
         self.copies: torch.Tensor | None = None
 
         # The state of the warnings about a table that is not updated.
-        self._dropped_in_eval = False
-        self._expects_first_step = True
-        self._passes = self._missed_steps = self._last_optimizer_step = 0
+        self._dropped_in_eval = (
+            False  # whether a lookup in eval() mode got a gradient since the last step
+        )
+        self._expects_first_step = True  # until the first step, or the warning about its absence
+        self._passes = 0  # the backward passes until then
+        self._missed_steps = 0  # those of them that were followed by another optimizer's step
+        self._last_optimizer_step = 0  # _optimizer_steps at the latest of these passes
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Accumulator, (self.storage,)
@@ -109,6 +117,7 @@ class Accumulator:
         """Return a copy of the table's data as a tensor whose modification check_copies_unmodified() detects."""
         if self.copies is None:
             self.copies = torch.zeros((), device="cpu")
+        # detach() shares the version counter, and assigning to `data` keeps it.
         tensor = self.copies.detach()
         tensor.data = copy.clone() if copy.is_inference() else copy
         return tensor
@@ -119,13 +128,17 @@ class Accumulator:
             raise unsupported_error("the earlier in-place change to its state_dict() or to a view")
 
     def replace(self, grad: torch.Tensor | None) -> None:
+        """Assign to `handle.grad`. None, or zeros of another shape, clear the gradient. Other shapes raise SpecError."""
         fits = grad is not None and self.grad is not None and grad.shape == self.grad.shape
         if not fits and grad is not None and grad.any():
             raise unsupported_error("assigning a gradient of other IDs than those of backward()")
         self.grad = grad if fits else None
 
     def add(self, ids: Ids | None, hints: I64, kept: Bool | None, grad: torch.Tensor) -> None:
-        """Record the gradient of one lookup. ids: None in eval() mode."""
+        """Record the gradient of one lookup.
+
+        ids: None in eval() mode. kept: A mask of the IDs that are not padding, or None if there is no padding.
+        """
         if ids is None:
             self._running.append(None)
             return
@@ -139,6 +152,7 @@ class Accumulator:
         self._running.append(_LookupGradient(keys, hints, grads, ids.strings))
 
     def finish_backward_pass(self, grad: torch.Tensor) -> torch.Tensor:
+        """End the running pass. The returned gradient raises an error if a caller of torch.autograd.grad() uses it."""
         self._finished = self._running
         self._running = []
         if grad:  # lookups pass zero
@@ -174,8 +188,12 @@ class Accumulator:
         self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
 
         if self._expects_first_step:
-            group = torch.distributed
-            if group.is_available() and group.is_initialized() and group.get_world_size() > 1:
+            distributed = torch.distributed
+            if (
+                distributed.is_available()
+                and distributed.is_initialized()
+                and distributed.get_world_size() > 1
+            ):
                 _warn(
                     "trilith.torch embeddings are not synchronized between processes; keep them out of "
                     "DistributedDataParallel and FSDP, or train with a Trilith job"
@@ -200,7 +218,10 @@ class Accumulator:
             )
 
     def _align_gradient_rows(self, total: GradientTotal) -> GradientTotal:
-        """Order the rows like those of the parameter, if their number allows code to combine the two."""
+        """Sort the rows by key if there are as many as the table has.
+
+        The parameter reads as its embeddings sorted by key. With equal shapes, user code may combine the two row by row.
+        """
         if total.keys.size != len(self.storage.table):
             return total
         order = np.argsort(total.keys)
@@ -219,6 +240,7 @@ class Accumulator:
                 self._total = GradientTotal(total.keys, total.hints, grads, total.counts)
                 return
 
+        # zero_grad() has set the gradient to None or to zeros.
         self.grad = None
         self._total = None
         self._strings = {}
@@ -282,7 +304,7 @@ class Lookup(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, handle: torch.Tensor, lookup: tuple[Any, ...]) -> torch.Tensor:
-        # `kept` masks the IDs that are not padding. It is None if there is no padding.
+        # The fields between the accumulator and the looked-up rows are the arguments of Accumulator.add().
         ctx.accumulator, ctx.ids, ctx.hints, ctx.kept, rows = lookup
         ctx.zero = torch.zeros_like(handle)
         return rows  # type: ignore[no-any-return]
@@ -303,6 +325,7 @@ def _is_nonzero(grads: F32) -> bool:
 
 
 def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
+    """Return the parameter group of each handle in an optimizer, by the handle's accumulator."""
     return {
         parameter.table_gradient: group
         for group in optimizer.param_groups
@@ -313,7 +336,11 @@ def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _schedule_step(optimizer: Any, *_: Any) -> None:
-    """Make _before_step() run after the optimizer's hooks, or when its subclass calls super().step()."""
+    """Arrange for _before_step() to run in this step, if the optimizer has any tables.
+
+    PyTorch calls this global hook before the optimizer's own hooks, which may still change the gradients. So
+    _before_step() becomes the last of those hooks. If a subclass overrides step(), it runs in super().step() instead.
+    """
     global _optimizer_steps  # noqa: PLW0603
     _optimizer_steps += 1
     if _param_groups_by_table(optimizer) and not _patch_base_class_step(optimizer.__class__):
@@ -323,7 +350,10 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
 
 @functools.cache
 def _patch_base_class_step(kind: Any) -> bool:
-    """If a class overrides the step of a built-in optimizer, make that step update the class's tables."""
+    """If a class overrides the step of a built-in optimizer, make that step update the class's tables.
+
+    Returns whether it patched the built-in step. The cache ensures that this happens once for each class.
+    """
     base = next(cls for cls in kind.__mro__ if cls.__module__.startswith("torch.optim."))
     if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
         return False
@@ -343,14 +373,15 @@ def _patch_base_class_step(kind: Any) -> bool:
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
     """Update the tables before the other parameters, but after the step's closure if it has one."""
+    # `args` are those of optimizer.step(), and start with the optimizer. A closure is replaced by step() below.
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
 
     def step(*closure_args: Any, **closure_kwargs: Any) -> Any:
         loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
         # Validate all tables before changing one.
         steps = {
-            table: table.prepare_step(optimizer, group)
-            for table, group in _param_groups_by_table(optimizer).items()
+            accumulator: accumulator.prepare_step(optimizer, group)
+            for accumulator, group in _param_groups_by_table(optimizer).items()
         }
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)

@@ -16,6 +16,7 @@ _IGNORES_VALUES = re.compile(
 )
 # The names of the operations that change a tensor, or index it, which allows a change. In-place methods end with "_".
 _WRITES = re.compile(r".*[^_]_|__[gs]etitem__|set data")
+# These operations are ignored with a warning, because the table initializes its own rows.
 _INITIALIZERS = ("normal_", "uniform_", "constant_", "zero_", "fill_")
 _CONVERSIONS = ("to", "cpu", "float")
 
@@ -47,6 +48,7 @@ class Handle(torch.nn.Parameter):
         """Intercept each PyTorch operation that has a handle among its arguments."""
         name = func.__name__
         kwargs = kwargs or {}
+        # `tensor.data` arrives as its descriptor's __get__ or __set__. Reading it is like detach().
         accesses_data = getattr(func, "__self__", None) is torch.Tensor.data
         if accesses_data:
             name = "detach" if name == "__get__" else "set data"
@@ -64,7 +66,8 @@ class Handle(torch.nn.Parameter):
             first, *rest = list(args) + list(kwargs.values())
             if name == "detach":
                 return bind(first.detach(), first.table_gradient)
-            if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
+            # Copying or averaging from one handle to another acts on their tables.
+            if name in ("copy_", "lerp_") and type(first) is cls and type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
                 source_storage = rest[0].table_gradient.storage
                 first.table_gradient.storage.interpolate_toward(source_storage, weight)
@@ -88,7 +91,11 @@ class Handle(torch.nn.Parameter):
 
 
 def _resolve_handles(value: Any) -> Any:
-    """Replace each handle with a copy of its embeddings. Adding the handle lets its hook detect a penalty."""
+    """Replace each handle with a copy of its embeddings.
+
+    If gradients are recorded, the handle's scalar, which is 0, is added to the copy. A loss that uses the copy, such as
+    a weight penalty, then gives the handle a gradient, which Accumulator.finish_backward_pass() rejects.
+    """
     if type(value) in (list, tuple):
         return [_resolve_handles(item) for item in value]
     if type(value) is not Handle:
@@ -105,6 +112,7 @@ def _resolve_handles(value: Any) -> Any:
 def bind(scalar: Any, accumulator: Accumulator) -> Any:
     """Turn a scalar into a table's handle. This is done in place, because an optimizer may already hold it."""
     if type(scalar) is not Handle:
+        # Only a tensor that requires a gradient accepts hooks, so a frozen one is unfrozen for a moment.
         requires_grad = scalar.requires_grad
         scalar.requires_grad_().register_hook(accumulator.finish_backward_pass)
         scalar.register_post_accumulate_grad_hook(accumulator.accumulate_gradient)

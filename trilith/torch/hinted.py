@@ -56,6 +56,7 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     """
     n = sum(part[0].size for part in parts)
     width = parts[0][2].shape[1]
+    # The hash table is at most half full, and its size is rounded up to a power of two.
     size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
     buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
 
@@ -88,7 +89,11 @@ def add_gradient_totals(first: GradientTotal, second: GradientTotal) -> Gradient
 
 
 def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float) -> int:
-    """Step all rows, adding l2 * weights to the gradient and subtracting shrink * weights afterward."""
+    """Apply a step with weight decay, and return the number of rows created.
+
+    l2 * weights is added to the gradient, and shrink * weights is subtracted after the step. Unless both are 0, this
+    steps every row of the table.
+    """
     if not (l2 or shrink):
         return push_with_hints(table, total)
 
@@ -101,17 +106,20 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
     dense = add_gradient_totals(
         total, GradientTotal(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32))
     )
-    weights = pull_with_hints(table, dense.keys)[0]
+    weights, _ = pull_with_hints(table, dense.keys)
 
-    # A row takes `stride` words. These are the positions of the last-seen times of the rows without a gradient.
+    # A row takes `stride` words. `arrays.words` views all rows as floats, and `arrays.meta` as integers.
+    # These are the positions of the last-seen times of the rows without a gradient.
     idle = dense.hints[total.keys.size :] * layout.stride + layout.last_seen_at
     last_seen = arrays.meta[idle]
     created = push_with_hints(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
     arrays.meta[idle] = last_seen  # decay does not postpone expiry
 
-    hints = pull_with_hints(table, dense.keys)[1]
+    # Look the rows up again, because the push has created some. A key that was not admitted still has none.
+    _, hints = pull_with_hints(table, dense.keys)
+    has_row = hints >= 0
     rows = arrays.words[: table.rows.used_rows * layout.stride].reshape(-1, layout.stride)
-    rows[hints[hints >= 0], layout.weights_at : layout.state_at] -= shrink * weights[hints >= 0]
+    rows[hints[has_row], layout.weights_at : layout.state_at] -= shrink * weights[has_row]
     return created
 
 
@@ -129,7 +137,7 @@ def push_with_hints(table: Table, total: GradientTotal) -> int:
             apply_sgd_to_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped
         )
         if not n_skipped:
-            table.admission.advance_clock(now_s)
+            table.admission.advance_clock(now_s)  # as table.push() would
             return 0
         if n_skipped < keys.size:
             rest = skipped[:n_skipped]

@@ -62,6 +62,7 @@ def parse_ids(ids: Any) -> Ids:
     if array.dtype.kind not in "iu":
         raise TypeError(f"IDs must be integers or strings, not {array.dtype}")
 
+    # A negative ID wraps around to a key of 2**63 or more, so -1 and 2**64 - 1 would share a key.
     keys = array.astype(np.uint64, order="C").reshape(-1)
     fits_both_types = keys.item(keys.argmax()) < 1 << 63
     if fits_both_types:

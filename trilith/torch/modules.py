@@ -1,4 +1,11 @@
-"""The Embedding and EmbeddingBag modules."""
+"""The Embedding and EmbeddingBag modules.
+
+A module keeps its embeddings in a Storage, outside of PyTorch. Its only parameter is a scalar, the *handle*, through
+which optimizers find the table. An Accumulator collects the table's gradient, and applies it when an optimizer steps.
+
+bind() connects the handle to the accumulator, and does nothing if it is connected already. It is repeated wherever
+PyTorch may have replaced the parameter. Within as_plain_tensors(), operations act on the scalar itself.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +80,7 @@ class _TableModule(nn.Module):
         )
 
         self._padding_idx = padding_idx
+        # This has the padding ID's key, with the shape (), or no key if there is no padding.
         self._padding = parse_ids([] if padding_idx is None else padding_idx)
         if padding_idx is not None and self._padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
@@ -187,6 +195,7 @@ class _TableModule(nn.Module):
         return ", ".join([str(self.embedding_dim), *options])
 
     def _parse_input_ids(self, ids: Any) -> Ids:
+        """Parse IDs, and give them the type that also covers the table's IDs. Raises TypeError if there is none."""
         if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             raise RuntimeError(
                 "a trace would record these embeddings as constants; trace only the layers after them"
@@ -204,7 +213,7 @@ class _TableModule(nn.Module):
         return None if kept.all() else kept
 
     def _look_up(self, ids: Ids, kept: Bool | None, shape: tuple[int, ...]) -> torch.Tensor:
-        """Return the embeddings of the IDs, with shape (*shape, embedding_dim)."""
+        """Return the embeddings of the IDs, with shape (*shape, embedding_dim). `kept` is from _non_padding_mask()."""
         weights, hints = hinted.pull_with_hints(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
@@ -223,7 +232,8 @@ class _TableModule(nn.Module):
                 return rows
             if self.training:
                 self._storage.id_type = ids.id_type
-            lookup = accumulator, ids if self.training else None, hints, kept, rows
+            trained_ids = ids if self.training else None  # in eval() mode, the gradient is dropped
+            lookup = accumulator, trained_ids, hints, kept, rows
             return Lookup.apply(handle, lookup)  # type: ignore[no-untyped-call, no-any-return]
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
@@ -241,7 +251,9 @@ class _TableModule(nn.Module):
         with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
         bind(self.handle, self._accumulator)
-        self._accumulator.copies = None
+        self._accumulator.copies = (
+            None  # the caller may have edited this state_dict() in order to load it
+        )
 
         if missing := [key for key in table_keys if key not in state_dict]:
             missing_keys.extend(missing)

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 # The arrays of a saved state. Unsigned integers are saved as signed ones, which every file format supports.
 STATE_KEYS = ("ids", "weights", "optimizer_state", "last_seen", "strings", "filter", "metadata")
 
+# The table stores times as uint32.
 _LAST_SECOND = (1 << 32) - 1
+# The table lists the keys that it frees. This often, that list is emptied, and the strings of those keys are dropped.
 _STEPS_BETWEEN_CLEANUPS = 64
 # The rows that a step scans for expiry, per ID in the step. Above 1, freeing outpaces insertion.
 _SCANNED_PER_ID = 4
@@ -67,7 +69,7 @@ class Settings:
             self.embedding_dim,
             optimizer,
             Initializer("normal", self.init_std) if self.init_std else Initializer(),
-            (SlotPolicy(0, self.ttl, AdmitAfter(self.min_count)),),
+            (SlotPolicy(0, self.ttl, AdmitAfter(self.min_count)),),  # all keys are in slot 0
             self.capacity_rows,
             remembered_fids=self.filter_size,
         )
@@ -94,6 +96,7 @@ class Storage:
         self.table = settings.new_table(optimizer or Sgd())
         self.steps = 0
         self._has_time = False
+        # If the IDs are strings, this has the string of every key that has a row.
         self._strings: dict[int, str] = {}
 
     def __len__(self) -> int:
@@ -130,7 +133,11 @@ class Storage:
         l2: float,
         shrink: float,
     ) -> None:
-        """Apply one optimizer step, then free some expired rows. Call check_capacity() first."""
+        """Apply one optimizer step, then free some expired rows. Call check_capacity() first.
+
+        strings: The string IDs of the step, by key, or nothing for integer IDs.
+        l2, shrink: The weight decay that is added to the gradient, and that is applied after the step.
+        """
         if optimizer.kind != self.table.spec.optimizer.kind:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
@@ -150,6 +157,7 @@ class Storage:
         if self.steps % _STEPS_BETWEEN_CLEANUPS == 0:
             removed = table.drain_removals()
             if self._strings:
+                # A freed key may have got a new row since.
                 for key in removed[~table.contains(removed)].tolist():
                     self._strings.pop(key, None)
 
@@ -173,17 +181,21 @@ class Storage:
         table = self.table
         rows = table.export()
         source_rows = source.table.export()
+        # `key_indexes` has the index in `keys` of each of this table's rows, followed by those of the source's rows.
         keys, key_indexes = np.unique(
             np.concatenate([rows.fids, source_rows.fids]), return_inverse=True
         )
         weights = (1 - weight) * table.pull(keys) + weight * source.table.pull(keys)
+
+        # A key keeps the optimizer state that it has in this table, and gets the later of its last-seen times.
         state = initial_state(table.spec.optimizer, weights)
-        seen = np.zeros(keys.size, np.uint32)
         state[key_indexes[: rows.fids.size]] = rows.state
+        seen = np.zeros(keys.size, np.uint32)
         np.maximum.at(
             seen, key_indexes, np.concatenate([rows.last_seen_s, source_rows.last_seen_s])
         )
 
+        # Advance to the source's time. A key stays if it is then unexpired in either table.
         table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used_rows)
         table.drain_removals()
         live = table.contains(keys) | source.table.contains(keys)
@@ -291,17 +303,23 @@ class Storage:
         is_same_optimizer = (
             self.optimizer is None or self.optimizer.name == table.spec.update_rule_id
         )
-        lr = metadata["lr"]
-        first_lr = metadata.get("first_lr")
-        # Only the progress of a schedule is restored. Old checkpoints do not show whether there was one.
-        # A saved rate that differs from the saved first rate shows a schedule. Resume it if both began at the same
-        # rate.
-        if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):
-            if first_lr is None:
-                warnings.warn(f"the checkpoint sets the embedding's lr to {lr}", stacklevel=2)
-                self.lr = lr
-            elif first_lr == self.first_lr:  # the same schedule
-                self.lr = lr
+        saved_lr = metadata["lr"]
+        if is_same_optimizer:
+            self._resume_schedule(saved_lr, metadata.get("first_lr"))
+
+    def _resume_schedule(self, saved_lr: float | None, saved_first_lr: float | None) -> None:
+        """Adopt a checkpoint's fixed learning rate if it is the progress of this module's own schedule.
+
+        A saved rate that differs from the saved first rate shows a schedule. It is the same schedule if this module
+        began at that first rate too. Old checkpoints lack the first rate, so their rate is adopted with a warning.
+        """
+        if self.lr is None or saved_lr in (None, self.lr, saved_first_lr):
+            return
+        if saved_first_lr is None:
+            warnings.warn(f"the checkpoint sets the embedding's lr to {saved_lr}", stacklevel=3)
+            self.lr = saved_lr
+        elif saved_first_lr == self.first_lr:
+            self.lr = saved_lr
 
     def _reset_optimizer(self, optimizer: Optimizer) -> None:
         """Move the weights to a table with the initial state of another kind of optimizer."""

@@ -2,6 +2,13 @@
 
 A row hint is the row that held a key at its lookup, or -1. Rows can be freed or reused before the update, so
 the update verifies each hint. All keys of a table share the policy of slot 0.
+
+`t` has the table's arrays. A row takes `stride` 32-bit words, and starts with its key. `t.words` views the rows as
+floats, `t.meta` as uint32 and `t.keys` as uint64, so a row's key is t.keys[row * (stride // 2)].
+
+The index is a cuckoo hash table (ps.kernels.index). A key is in one of two buckets, called lines, or rarely in a list
+called the stash. A line has PLACES pairs of a 16-bit tag of the key's hash (`mixed`) and a row. Tags can collide, so a
+match must be confirmed by the row's key.
 """
 
 from __future__ import annotations
@@ -44,7 +51,9 @@ from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import add_scaled
 
 _SLOT_ZERO = np.uint64(0)
+# In a mask of matching places, this is the bit after the last place.
 _NO_PLACE = 1 << PLACES
+# The 32-bit words in a cache line.
 _WORDS_PER_LINE = 16
 # The prefetch distance, in keys.
 _AHEAD = 48
@@ -52,7 +61,7 @@ _AHEAD = 48
 
 @inlined
 def _prefetch_row(t: ReadArrays, stride: Int, reach: Int, row: Int) -> None:
-    """Prefetch the first `reach` words of a row."""
+    """Prefetch the first `reach` words of a row. For up to 20 words, only the cache lines at both ends are fetched."""
     at = row * stride
     prefetch_line(t.words, at)
     prefetch_line(t.words, at + reach - 1)
@@ -78,7 +87,7 @@ def _add_to_row(
 def _match_tag(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
     """Return the first row of an index bucket that has the tag of this hash, or -1, without branching."""
     mask = match_tags(t.tags, line * TAGS_PER_LINE, hash_tag(mixed)) & ANY_PLACE
-    # Without a match, this reads the bucket's 4 unused bytes, which are always 0.
+    # Without a match, this reads the bucket's 4 unused bytes, which are always 0, and subtracts 1.
     row: Int = row_at(t, line, lowest_bit(mask | _NO_PLACE)) - (mask == 0)
     return row
 
@@ -96,7 +105,8 @@ def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I
         store(mixed, i, bits)
         store(hints, i, home_line(first_line_hash(bits), low, lines))
 
-    # Search the first buckets, and list the misses in `pending` without branching.
+    # Search the first buckets, and list the misses in `pending` without branching: every index is written, but only a
+    # miss advances the count.
     n_pending = 0
     for i in range(n):
         prefetch_line(t.tags, load(hints, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
@@ -199,7 +209,8 @@ def sum_by_key(
     for i in range(n):  # out_hints holds each key's bucket until it is overwritten
         store(out_hints, begin + i, np.int64(mix64(load(keys, i))) & mask)
 
-    # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet.
+    # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet. They are the keys just
+    # before i, so their gradients are adjacent both in `grads` and in `out_grads`.
     unique = begin
     waiting = 0
     for i in range(n):
@@ -260,6 +271,7 @@ def apply_sgd_to_rows(
     stride = layout.stride
     clock_s = load(t.counters, CLOCK_S)
     used = load(t.counters, NEXT_ROW)
+    # A policy's first hyperparameter is its learning rate.
     scale = -load(policies.hyper, policy_index(policies, _SLOT_ZERO) * HYPER_WIDTH)
 
     n_skipped = 0
