@@ -12,6 +12,7 @@ After any failure, the worker restarts at step 1. worker.batch_loop performs ste
 
 A push is *uncertain* if its learner closed before all shards acknowledged it. Its predictions are kept, and enter the
 metrics once: either when step 2 shows that all shards applied it, or when the same spans are pushed again.
+Uncertain pushes are also called unacknowledged.
 """
 
 from __future__ import annotations
@@ -100,6 +101,7 @@ class AssignedStream:
         )
         if observer is not None:
             observer.reset()
+        # A job's only worker continues the saved metrics. Any other worker counts from zero, and the coordinator sums.
         if saved_state is not None and assignment.continues:
             self.ledger.restore(saved_state)
         else:
@@ -204,6 +206,7 @@ class AssignedStream:
 
     def record_outcomes(self, outcomes: Iterable[BatchOutcome]) -> None:
         """Add the results of trained batches to the metrics and stream offsets, in stream order."""
+        # An outcome is a batch and the result of training on it, which has its predictions.
         for prepared, learned in outcomes:
             spans = require_offset_ranges(prepared.batch)
             if self._uncertain_pushes:
@@ -236,7 +239,7 @@ class AssignedStream:
         reached = dict(self.reached)
         uneven = dict(self.uneven)
         self._resolve_unacknowledged(counted)
-        # Restore these offsets, because some shards may still lag.
+        # Recording those pushes has advanced these offsets. Restore them, because some shards may still lag.
         self.reached = reached
         self.uneven = uneven
 
@@ -249,13 +252,13 @@ class AssignedStream:
 
     def close_learner(self, learner: Learner) -> None:
         """Close a learner, record its completed batches, and remember the pushes that were not acknowledged."""
-        settled, doubtful = learner.close()
-        self.record_outcomes(settled)
-        for outcome in doubtful:
-            self._uncertain_pushes.setdefault(
-                require_offset_ranges(outcome.prepared.batch), outcome
-            )
-        if doubtful:
+        acknowledged, uncertain = learner.close()
+        self.record_outcomes(acknowledged)
+        for outcome in uncertain:
+            # If the batch was already uncertain, keep the predictions of its first attempt.
+            spans = require_offset_ranges(outcome.prepared.batch)
+            self._uncertain_pushes.setdefault(spans, outcome)
+        if uncertain:
             self._is_settled = False
             self._abandoned_learner = learner
 

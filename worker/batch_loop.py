@@ -1,4 +1,11 @@
-"""The batch loop, which prefetches, predicts and trains until the stream ends or it is interrupted."""
+"""The batch loop, which prefetches, predicts and trains until the stream ends or it is interrupted.
+
+The calls nest as follows. train() adds early stopping, _train_stream() starts the pacing that keeps this worker in step
+with the others, _train_passes() loops over the passes, and _step() handles one batch.
+
+A reader thread prepares batches ahead of the training thread. It shares the event `stop_reading`, and writes
+`_last_idle_s`. wake() reads `_prefetcher` from any thread. Both fields are single values, and need no lock.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +127,7 @@ class BatchLoop:
         except StopIteration:
             return False
 
+        # Fill the learner's queue first. Train only once it is full, or no further batch is ready.
         if ready is not None:
             # Fail before training on the batch if a group-by column is missing.
             stream.ledger.group_keys(ready.prepared.records)
@@ -132,6 +140,7 @@ class BatchLoop:
         outcomes = learner.collect()  # the batches that the shards have acknowledged
         stream.record_outcomes(outcomes)
 
+        # The worker counts as stalled since it last finished a batch or, with nothing in flight, was last idle.
         if outcomes:
             self._stages.record_progress()
         elif not learner.in_flight:
@@ -140,6 +149,7 @@ class BatchLoop:
         return True
 
     def _pacing_of(self, stream: AssignedStream) -> StartPacing:
+        """Return the function that starts a stream's pacing from a client and is_over(). It is chosen only once."""
         if self._chosen is None or self._chosen[0] is not stream:
             self._chosen = stream, choose_pacing(stream, self._parts, self._settings, self._stages)
         return self._chosen[1]
@@ -153,7 +163,8 @@ class BatchLoop:
 
     def _scan(self, stream: AssignedStream, client: RoutingClient) -> Scan:
         """Yield the first pass's remaining batches without training, and IDLE whenever a read takes long."""
-        pacing = self._pacing_of(stream)(client, lambda: False)
+        start_pacing = self._pacing_of(stream)
+        pacing = start_pacing(client, lambda: False)
         _, batches = next(self._open_stream(self._request(stream)))
         with Prefetcher(batches) as prefetcher, suppress(StopIteration):
             while True:
@@ -186,13 +197,16 @@ class BatchLoop:
             backlog.record_idle(self._stages.clock.monotonic_s())
             return is_over()
 
-        pacing = self._pacing_of(stream)(client, is_over)
+        start_pacing = self._pacing_of(stream)
+        pacing = start_pacing(client, is_over)
         pacing = pacing.for_catching_up() if only_uneven else pacing
         request = self._request(
             stream, only_uneven=only_uneven, is_over=is_over_when_idle, pacing=pacing, until=until
         )
         train = partial(self._train_passes, stream, request, interruption, stop_reading)
-        return pacing.run(client, train, interruption)
+        return pacing.run(
+            client, train, interruption
+        )  # the pacing supplies the last argument, a client
 
     def _train_passes(
         self,
@@ -202,12 +216,16 @@ class BatchLoop:
         stop_reading: threading.Event,
         client: RoutingClient,
     ) -> bool:
-        """Train on each remaining pass, step by step. Return False if interrupted."""
+        """Train on each remaining pass, step by step.
+
+        Returns True at the end of the stream or at `request.until`. Returns False if interrupted, or if the request
+        only catches up lagging shards.
+        """
         until = request.until
         backlog = self._stages.backlog
         backlog.reset()
-        is_loop = self._settings.metrics.loop is not None
-        backlog.is_live = (backlog.is_live or is_loop) and not request.is_history
+        is_closed_loop = self._settings.metrics.loop is not None
+        backlog.is_live = (backlog.is_live or is_closed_loop) and not request.is_history
 
         for number, batches in self._open_stream(request):
             # Validate on the first pass only. Later passes would inflate the metrics.
@@ -266,6 +284,7 @@ class BatchLoop:
     def _read_next_batch(
         self, stream: AssignedStream, learner: Learner, prefetcher: Prefetcher[Ready], wait_s: float
     ) -> Ready | None:
+        """Return the next batch, or None after `wait_s`. Before raising StopIteration or a read error, drain the learner."""
         clock = self._stages.clock
         began_s = clock.monotonic_s()
         self._stages.at = "read"

@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 
 class LeaderConnections:
-    """A cache of shard handles, keyed by leader. Only close_replaced_leaders() is thread-safe."""
+    """A cache of shard handles, keyed by leader. Only close_replaced_leaders() is thread-safe.
+
+    The training thread owns `_handles`, except within cancelable_handles(), where it leaves them alone and the heartbeat
+    thread may remove some. That block ends under `_lock`, so no removal is in progress once it has ended.
+    """
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect

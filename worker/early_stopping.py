@@ -8,7 +8,11 @@ and the others are the *extra passes*. *New records* are those that the last pas
 3. Move the offsets of all extra passes to the stream's end, so that a restart does not resume them.
 4. Train on the held-out records once, as the end of the first pass.
 
-The progress (PassProgress) is kept in the ledger, and so is saved with checkpoints.
+The progress (PassProgress) is kept in the ledger, and so is saved with checkpoints. It has these fields, among others:
+
+    records, held_out: The number of new records, and how many of them are held out.
+    made: The passes done at the latest check, such as 1.25, or 0 before the first check.
+    best_loss, best_at: The lowest held-out loss, and the passes done at that check. They start at infinity and 1.
 """
 
 from collections import deque
@@ -67,10 +71,14 @@ class EarlyStopping:
     ) -> bool:
         """Hold out the last records, train until their loss rises, and then train on them. Return False if interrupted.
 
-        train: Trains until its first argument interrupts it, or up to the offsets in its optional second one.
+        train: Called as train(interruption) or train(interruption, until). Returns False if it is interrupted, and True
+            at the offsets `until`, or without them at the end of the stream.
         scan: The first pass's remaining batches, or None if the worker only catches up lagging shards.
+        loss_of: Returns the current model's loss on some batches.
+        interruption: Returns a reason to interrupt training, or None.
         """
         # The live stream that follows a backfill has only one pass.
+        # A parsed name starts with its stage, and is None in a job without stages.
         stages = map(parse_stage_partition, self._own_partitions)
         if all(stage and stage[0] == "live" for stage in stages):
             return train(interruption)
@@ -139,7 +147,11 @@ class EarlyStopping:
         # A saved loss is void if it is that of other records, or if a failover has undone training.
         if held_out != progress.held_out or progress.made > self._passes_so_far(progress):
             progress = PassProgress(
-                progress.stream_end, progress.partition, progress.passes, progress.records, held_out
+                stream_end=progress.stream_end,
+                partition=progress.partition,
+                passes=progress.passes,
+                records=progress.records,
+                held_out=held_out,
             )
         self._stream.ledger.passes = progress._replace(generation=assignment.generation)
         return self._until
@@ -153,7 +165,7 @@ class EarlyStopping:
         saved = self._stream.ledger.passes
         if saved and saved.stream_end == stream_end and saved.partition == partition:
             return saved._replace(passes=self._passes)
-        return PassProgress(stream_end, partition, self._passes, new_records)
+        return PassProgress(stream_end, partition, passes=self._passes, records=new_records)
 
     def _trim_held_out(self, wanted_records: float) -> int:
         """Drop the oldest held-out records that are not needed, and return how many remain."""
@@ -171,21 +183,24 @@ class EarlyStopping:
         """Compute the held-out loss if a check is due, and return whether the extra passes should end."""
         progress = self._stream.ledger.passes
         assert progress is not None  # noqa: S101  # _holdout_offsets() has set it
-        made = self._passes_so_far(progress)
-        is_due = made >= 1 and int(made * _CHECKS_PER_PASS) > int(progress.made * _CHECKS_PER_PASS)
+        # After the first pass, a check is due whenever another 1 / _CHECKS_PER_PASS of a pass has begun.
+        passes_done = self._passes_so_far(progress)
+        last_check = int(progress.made * _CHECKS_PER_PASS)
+        is_due = passes_done >= 1 and int(passes_done * _CHECKS_PER_PASS) > last_check
         if progress.has_stopped or not is_due:
             return progress.has_stopped
 
         loss = loss_of(self._held_out_batches)
         if loss < progress.best_loss:
-            progress = progress._replace(best_loss=loss, best_at=made)
+            progress = progress._replace(best_loss=loss, best_at=passes_done)
 
+        # This is the part of an extra pass that lowered the loss, from 0 to 1. It widens both limits.
         helpful_passes = min(1, progress.best_at - 1)
         allowed_rise = abs(progress.best_loss) * _TOLERANCE * (1 + helpful_passes)
         has_risen = loss - progress.best_loss > allowed_rise
-        has_stalled = made - progress.best_at >= _PATIENCE + helpful_passes
-        has_stopped = (has_risen or has_stalled) and made < self._passes
-        self._stream.ledger.passes = progress._replace(made=made, has_stopped=has_stopped)
+        has_stalled = passes_done - progress.best_at >= _PATIENCE + helpful_passes
+        has_stopped = (has_risen or has_stalled) and passes_done < self._passes
+        self._stream.ledger.passes = progress._replace(made=passes_done, has_stopped=has_stopped)
         return has_stopped
 
     def _skip_to_end(self) -> Positions:
@@ -195,19 +210,25 @@ class EarlyStopping:
         return ends
 
     def _catch_up(self) -> None:
-        """If only some shards have finished the extra passes, finish them on the others without training."""
+        """If only some shards have finished the extra passes, finish them on the others without training.
+
+        _skip_to() advances one shard at a time, so a failure in step 3 can leave some shards at the end of the extra
+        passes and others behind. The usual catching up would then train those others on the skipped passes.
+        """
         if not self._stream.uneven:
             return
 
         for offsets in self._stream.states:
-            # A shard has finished a partition if its last pass is as far as its first.
+            # Passes run in order, so a shard has finished a partition's extra passes if its last pass has reached the
+            # offset of its first. After a skip, it is even beyond that offset, by the held-out records.
             finished = {}
             for name in self._own_partitions:
                 last_pass_offset = offsets.get(partition_name_in_pass(name, self._passes - 1), 0)
                 if last_pass_offset >= offsets.get(name, 0):
                     finished[name] = last_pass_offset
 
-            # The sum covers all passes. A job with fewer than FEWEST_RECORDS records never skips any of them.
+            # Only a job with at least FEWEST_RECORDS records skips. After a skip, each of the `passes - 1` extra passes
+            # has reached the end, and so adds at least that much to the sum of the shard's offsets.
             may_have_stopped_early = sum(offsets.values()) >= FEWEST_RECORDS * (self._passes - 1)
             if may_have_stopped_early:
                 self._skip_to(_offsets_for_passes(finished, range(1, self._passes)))
@@ -219,21 +240,22 @@ class EarlyStopping:
             offsets = shard.positions()
             spans = [Span(name, offsets.get(name, 0), end) for name, end in ends.items()]
             if ahead := tuple(span for span in spans if span.begin < span.end):
-                shard.push(Push(ahead, 0, generation=stream.assignment.generation))
+                shard.push(Push(ahead, event_ts_us=0, generation=stream.assignment.generation))
         # Claiming the partitions again reads the shards' new offsets.
-        stream.claim_partitions(self._client.shards, [])
+        stream.claim_partitions(self._client.shards, suspects=[])
 
     def _passes_so_far(self, progress: PassProgress) -> float:
-        """Return the number of passes so far over the records that are not held out."""
-        return self._passes - self._records_remaining(self._until) / (
-            progress.records - progress.held_out
-        )
+        """Return the fractional number of passes done, counted back from the records that all passes have left."""
+        records_per_pass = progress.records - progress.held_out
+        passes_left = self._records_remaining(self._until) / records_per_pass
+        return self._passes - passes_left
 
     def _records_remaining(self, ends: Positions) -> int:
         return sum(max(0, end - self._stream.reached.get(name, 0)) for name, end in ends.items())
 
 
 def _offsets_for_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
+    """Repeat the offsets of the first pass's partitions under their names in each of these passes."""
     return {
         partition_name_in_pass(name, number): offset
         for number in numbers
@@ -244,8 +266,11 @@ def _offsets_for_passes(offsets: Positions, numbers: Iterable[int]) -> Positions
 def _drop_first_records(prepared: PreparedBatch, most: int) -> PreparedBatch:
     """Drop up to `most` records from the start of a batch, and keep its slates whole."""
     records = prepared.records
-    # A cut before a record splits no slate if no slate of that or a later record starts earlier.
-    is_cut = np.minimum.accumulate(records.slate_starts[::-1])[::-1] == records.places
+    # For each row, `places` has the index of its record in the stream, and `slate_starts` that of its slate's first
+    # record. A cut before a record splits no slate if no slate of that or a later record starts earlier. For example,
+    # the places [0, 1, 2, 3] with the slate starts [0, 1, 0, 3] allow cuts only before 0 and 3.
+    earliest_start_from_here = np.minimum.accumulate(records.slate_starts[::-1])[::-1]
+    is_cut = earliest_start_from_here == records.places
     cuts = records.places[is_cut & (records.places <= records.begin + most)]
     place = int(cuts.max(initial=records.begin))
     rows = np.flatnonzero(records.places >= place)

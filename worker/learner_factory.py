@@ -63,6 +63,7 @@ class ModelParts:
     plans_pushes: Whether those steps compute the whole push, so that the learner only sends it.
     make_recommender: Creates the object that computes recommendations for the top-k metrics. It is set for a model
         with serve.recommend (docs/design/retrieval.md#metrics).
+    stride: The job's model.stride, with which a retrieval loss trains on only one in this many examples, or 1.
     """
 
     layout: FeatureLayout
@@ -81,7 +82,11 @@ class ModelParts:
 
 
 class LearnerFactory:
-    """Builds the steps and the learner of each assignment. No other thread may use the Model object."""
+    """Builds the steps and the learner of each assignment. No other thread may use the Model object.
+
+    It also predicts without training, for early stopping and the frozen check. These methods and prepare_batches() use
+    the choices of the latest make_learner(): `_is_by_example`, `_dense` and `_item_sampling`.
+    """
 
     def __init__(
         self, model: Model, parts: ModelParts, settings: TrainingSettings, stages: StageTimer
@@ -93,6 +98,8 @@ class LearnerFactory:
         self.stages = stages
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
+        # How pulls return the dense variables: True copies them, and "views" shares them with a shard in this process.
+        # The next push changes such views, so only a worker that trains alone may use them.
         self._dense: DensePull = True
         self.has_large_layers = has_large_layers(parts.shards)
 
@@ -132,7 +139,7 @@ class LearnerFactory:
         spec = self._settings.metrics
         held = [part for part in batches if part.batch.size]
         if spec.ranked:
-            # Use every third batch, because a training step costs about three predictions.
+            # Use every third batch, starting from the last, because a training step costs about three predictions.
             return self._compute_own_loss(client, held[::-3])
 
         # Clip extreme labels, so that a single outlier cannot dominate the loss.
@@ -140,6 +147,7 @@ class LearnerFactory:
         remaining_labels = np.apply_along_axis(clip_outliers, 0, np.concatenate(label_parts))
 
         lookups = LookupBuilder(self._layout.tables)
+        # This has one flag for each label of a model with several labels, and is otherwise a single flag.
         is_numeric = [of_numbers for _, of_numbers in spec.heads] or spec.of_numbers
         totals = np.zeros(1)  # it grows to one entry per label
         for part in held:
@@ -167,6 +175,10 @@ class LearnerFactory:
         return examples.to_batch()
 
     def _compute_own_loss(self, client: RoutingClient, held: Sequence[PreparedBatch]) -> float:
+        """Return the sum of a PyTorch module's loss() over the batches.
+
+        Each batch gets a training step whose gradients are not pushed. The step leaves its loss in LATEST_LOSS.
+        """
         from trilith.model.models.pytorch.loss import LATEST_LOSS
 
         total = 0.0
@@ -192,21 +204,26 @@ class LearnerFactory:
 
         Returns a dict from each example's key (PreparedBatch.example_keys()) to its predictions, one per label.
         """
-        seen = prepared.counted
+        # `counted` has the records that read state, including those that are not trained on. Its `groups` are their
+        # slate numbers, and `rows` index it.
+        counted = prepared.counted
         lookups = LookupBuilder(self._layout.tables)
-        rows = np.flatnonzero(np.isin(seen.groups, slates))
-        batch = replace(select_rows(seen.batch, rows), labels=None)
-        offsets = Examples.for_training(batch, seen.groups[rows]).slates
+        rows = np.flatnonzero(np.isin(counted.groups, slates))
+        batch = replace(select_rows(counted.batch, rows), labels=None)
+        slate_bounds = Examples.for_training(batch, counted.groups[rows]).slates
 
-        examples = Examples(batch, lookups, offsets, now_us=now_us)
+        examples = Examples(batch, lookups, slate_bounds, now_us=now_us)
         Enrichment(self._parts.enrichers).run(examples, client.pull)
-        sample = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
+        predictions = predict_batch(self._model, client, lookups, examples.to_batch(), self._dense)
 
-        # `rows` index the records that read state (`seen`). `trained` maps each training example to such a record.
-        by_row = dict(zip(rows.tolist(), sample.reshape(len(rows), -1).tolist(), strict=True))
+        by_row = dict(zip(rows.tolist(), predictions.reshape(len(rows), -1).tolist(), strict=True))
         keys = prepared.example_keys()
-        trained = seen.training_rows.tolist()
-        return {key: by_row[row] for key, row in zip(keys, trained, strict=False) if row in by_row}
+        row_of_example = counted.training_rows.tolist()
+        return {
+            key: by_row[row]
+            for key, row in zip(keys, row_of_example, strict=False)
+            if row in by_row
+        }
 
     def predict_end_of_first_batch(
         self, client: RoutingClient, prepared: PreparedBatch
@@ -219,21 +236,26 @@ class LearnerFactory:
         if not self._is_by_example or prepared.replayed or not len(prepared.counted.groups):
             return {}
 
-        seen = prepared.counted
+        counted = prepared.counted
         scratch = RoutingClient([*map(Shard, self._parts.shards)])
-        first = len(seen.groups) * 4 // 5
-        slates = seen.groups[first:]
-        now_us = int(seen.batch.event_ts_us[first])
+        first = len(counted.groups) * 4 // 5
+        slates = counted.groups[first:]  # the slate numbers of the last fifth
+        now_us = int(counted.batch.event_ts_us[first])
         predict = partial(self.predict_slates, prepared=prepared, slates=slates, now_us=now_us)
         if predict(scratch) != predict(client):
-            return {}  # the model has imported weights
+            return {}  # the model has imported weights, so empty shards cannot stand in for it
 
         learner: Learner = create_example_learner(
-            self._model, self._layout, scratch, 0, self.stages, specs=self._parts.shards
+            self._model,
+            self._layout,
+            scratch,
+            generation=0,
+            stages=self.stages,
+            specs=self._parts.shards,
         )
         learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
-        start = drop_examples(prepared, seen.places[np.isin(seen.groups, slates)])
-        learner.enqueue(next(self.prepare_batches([start], learner)))
+        earlier_part = drop_examples(prepared, counted.places[np.isin(counted.groups, slates)])
+        learner.enqueue(next(self.prepare_batches([earlier_part], learner)))
         learner.train_next()
         return predict(scratch)
 
@@ -275,13 +297,16 @@ class LearnerFactory:
 
             return RecommenderLearner(client, generation, stages)
 
-        compensation = None
         # `share` is this worker's fraction of the job's stream.
         is_alone = pacing.share == 1
         self._dense = "views" if is_alone else True
-        if settings.compensates and (settings.staleness or not is_alone):
+
+        # Gradients are stale if other pushes land between a pull and its push. Compensation lets shards correct them.
+        compensation = None
+        if settings.compensates and (settings.staleness > 0 or not is_alone):
             fields = max(1, self._layout.feature_count)
-            compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
+            # Batches below `batch_size` get less weight in dense updates, so 1 gives all batches their full weight.
+            compensation = Compensation(fields, batch_size=1 if is_alone else settings.batch_size)
         Pipeline.from_model(model).set_stream_share(pacing.share)
 
         shards = len(client.shards)

@@ -4,6 +4,15 @@ A *check* predicts examples early, with the current weights and state. The ledge
 predictions with the live ones. The model's *age* is the number of examples that it has trained on. A check is due
 whenever the age passes a power of 1 + _AHEAD_SHARE or a multiple of _MOST_APART. It is *early* if the age is at most
 _MOST_AHEAD.
+
+What a check reads ahead and predicts depends on the age:
+
+    age 0     It reads 2 more batches. If the stream ends sooner, it predicts the end of the first batch.
+    early     It reads twice the age. If the stream ends sooner, it predicts a sample of the upcoming batches.
+    later     It reads _MOST_AHEAD examples, and always predicts a sample of them.
+
+So the first two kinds run only in a stream that is less than about three times as long as the age or the first batch.
+In a longer stream, later checks would outweigh them.
 """
 
 import math
@@ -84,6 +93,7 @@ class Lookahead:
         upcoming, timed_out = self._ahead.peek(count, _POLL_S if self._may_wait else 0.0)
         if timed_out and self._may_wait:
             self._held = ready
+            # While kernels compile, a slow reader does not mean that the source is blocked.
             self._held_s = 0.0 if is_compiling() else self._held_s + _POLL_S
             self._learners.stages.at = "read"
             return None
@@ -94,18 +104,17 @@ class Lookahead:
 
     def _batches_needed(self, prepared: PreparedBatch) -> int | None:
         """Return how many batches after this one a check needs to see, or None if no check is due."""
+        # The batch's place in the stream is a second estimate of the age.
         age = max(self._age, prepared.records.begin)
         size = prepared.batch.size
-        # An early check looks just far enough to find out whether the stream is three times as long as its age, or as
-        # its first batch. See _attach_predictions().
-        if not age and size > _LEAST_AGE:
+        if age == 0 and size > _LEAST_AGE:
             return 2
 
         is_due = age >= _LEAST_AGE and _checks_until(age) != _checks_until(age + size)
         if not is_due:
             return None
         is_early = age <= _MOST_AHEAD
-        return 2 * age // size + 1 if is_early else _MOST_AHEAD // size
+        return (2 * age // size + 1) if is_early else _MOST_AHEAD // size
 
     def _attach_predictions(self, ready: Ready, upcoming: Sequence[Ready]) -> Ready:
         """Return the next batch, with the predictions of its check if one is due. `upcoming` follows that batch."""
@@ -129,6 +138,7 @@ class Lookahead:
     def _predict_sample(
         self, current: PreparedBatch, upcoming: Sequence[Ready], age: int
     ) -> dict[int, list[float]]:
+        """Predict random slates of the batches within _AHEAD_SHARE of the age. The result is by example key."""
         size = current.batch.size
         now_us = int(current.batch.event_ts_us.min())
         within_reach = upcoming[: int(_AHEAD_SHARE * age) // size]
@@ -143,7 +153,7 @@ class Lookahead:
             slates = np.random.default_rng(age).permutation(np.unique(prepared.counted.groups))
             if prepared.batch.size and len(slates):
                 share = self._sample_size / len(chosen) / prepared.batch.size
-                sample = slates[: 1 + int(share * len(slates))]
+                sample = slates[: 1 + int(share * len(slates))]  # at least one slate
                 predictions |= self._learners.predict_slates(self._client, prepared, sample, now_us)
         return predictions
 

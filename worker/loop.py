@@ -4,6 +4,9 @@ A heartbeat thread reports the worker's phase, and receives the instructions as 
 barrier in them asks the worker to bring all shards to the same offsets, and then to report the phase "held". Training
 is interrupted in one of two ways: "land" waits for the pushes in flight, and "drop" abandons them, because a replaced
 leader may never respond.
+
+In the methods, `seen` is the number of desired states that had been received when the worker decided what to do. A
+wait ends as soon as there is a newer one, and set_phase() then ignores the outdated phase.
 """
 
 from __future__ import annotations
@@ -73,6 +76,9 @@ class WorkerLoop:
 
     The coordinator's instructions determine the next action, in this order of precedence: stop, change partitions,
     pause, or train. Before it changes partitions, the worker tries for a limited time to report its final metrics.
+
+    Only the training thread changes this object's fields. It exchanges state with the heartbeat thread through the
+    thread-safe methods of `_heartbeats`.
     """
 
     def __init__(
@@ -142,7 +148,7 @@ class WorkerLoop:
         self._stream: AssignedStream | None = None
         self._make_recent_batches = parts.make_recent_batches if reports_examples else None
         self._sample_reporter: SampleReporter | None = None
-        # The shard leaders on which this worker last claimed its partitions.
+        # The shard leaders on which this worker last claimed its partitions. It is empty if they must be claimed again.
         self._leaders: tuple[Leader | None, ...] = ()
         # Whether the worker has trained to the end of its partitions since that claim.
         self._has_ended = False
@@ -181,11 +187,12 @@ class WorkerLoop:
                 self._connections.close()
 
     def _next_desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
+        """Wait until there are instructions, and return them. Return None if the worker should stop."""
         while not stop.is_set():
             desired = self._desired_state(stop)
             if desired is not None:
                 return None if desired.stop else desired
-            self._wait_for_instructions(0, _POLL_S)
+            self._wait_for_instructions(seen=0, timeout_s=_POLL_S)
         return None
 
     def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
@@ -208,7 +215,7 @@ class WorkerLoop:
 
     def _reconcile(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
         """Take one step toward the desired state."""
-        # `seen` counts the desired states received so far. A wait ends as soon as there is a newer one.
+        # Read the count first, so that it includes no state that is newer than `desired`.
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired_state:
             return  # a newer desired state has arrived
@@ -243,7 +250,7 @@ class WorkerLoop:
         """Report the worker's status, then wait briefly for new instructions from the coordinator."""
         self._snapshot_state(is_pausing=True)
         if barrier is not None and phase == "waiting":
-            phase = "held"
+            phase = "held"  # a worker that has nothing to train on satisfies the barrier
         self._heartbeats.set_phase(seen, phase, barrier=barrier, error=error)
         self._stages.record_progress()  # a requested pause is not a stall
         self._wait_for_instructions(seen, _POLL_S)
@@ -264,7 +271,7 @@ class WorkerLoop:
                 self._releasing_since_s = now_s
             is_reported = self._heartbeats.deliver(_POLL_S)
             if not is_reported and now_s - self._releasing_since_s < _LAST_REPORT_S:
-                return
+                return  # the next _reconcile() tries again
             if not is_reported:
                 logger.warning("could not report the last batches; the job's metrics omit them")
 
@@ -276,7 +283,7 @@ class WorkerLoop:
         self._attempts = self._rejected_pushes = 0
         self._sample_reporter = None
         if assignment is None:
-            self._heartbeats.set_assignment(None, None)
+            self._heartbeats.set_assignment(assignment=None, state=None)
             return
 
         try:
@@ -284,7 +291,7 @@ class WorkerLoop:
         except Exception as error:
             logger.exception("cannot start assignment %d", assignment.generation)
             # Continue without partitions, and report the error to the coordinator.
-            self._stream = self._build_stream(_empty_assignment(assignment), None)
+            self._stream = self._build_stream(_empty_assignment(assignment), before=None)
             self._stop_reason = ("failed", error)
         state = None if assignment.is_idle else self._stream.state
         self._heartbeats.set_assignment(self._stream.assignment, state)
@@ -317,7 +324,9 @@ class WorkerLoop:
         leaders = [leader for leader in desired.routing_table.leaders if leader is not None]
         self._has_ended = False
         self._leaders = ()
-        suspects: list[int] = []
+        suspects: list[
+            int
+        ] = []  # the shards that seem to have failed, which the coordinator is told
 
         try:
             with self._connections.cancelable_handles(leaders) as shards:
@@ -335,9 +344,11 @@ class WorkerLoop:
             self._attempts = 0
         except (ShardUnavailableError, NotLeadingError) as error:
             self._leaders = ()
-            named = [leader.shard for leader in leaders if leader.address in error.where]
+            named_in_error = [leader.shard for leader in leaders if leader.address in error.where]
             self._back_off(
-                stream, seen, sorted({*suspects, *named, *self._connections.unavailable_shards()})
+                stream,
+                seen,
+                sorted({*suspects, *named_in_error, *self._connections.unavailable_shards()}),
             )
         except StaleGenerationError:
             # Other workers own the partitions now. A new assignment will follow.
@@ -349,13 +360,14 @@ class WorkerLoop:
             if self._rejected_pushes > _MOST_REJECTED_PUSHES and is_stuck:
                 self._report_failure(error)
             else:
-                self._back_off(stream, seen, [])
+                self._back_off(stream, seen, suspects=[])
         except Exception as error:  # noqa: BLE001  reported to the coordinator
             self._report_failure(error)
 
     def _back_off(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
         """Back off so that failing shards can recover or be replaced."""
-        if stream.batches != self._batches_at_failure:
+        has_progressed = stream.batches != self._batches_at_failure
+        if has_progressed:
             self._attempts = self._rejected_pushes = 0
         self._batches_at_failure = stream.batches
         pause_s = min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**self._attempts)
@@ -389,7 +401,10 @@ class WorkerLoop:
     def _check_interruption(
         self, desired: DesiredWorkerState, stop: threading.Event
     ) -> Interruption | None:
-        """Report progress between batches, and return the reason to interrupt training, if any."""
+        """Report progress between batches, and return the reason to interrupt training, if any.
+
+        desired: The instructions with which training began.
+        """
         self._report_progress()
         if stop.is_set():
             return "land"
@@ -397,6 +412,7 @@ class WorkerLoop:
         if latest is desired or latest is self._unchanged:
             return None
 
+        # The instructions have changed. This call answers a checkpoint's request, and blocks while they say to wait.
         latest = self._desired_state(stop)
         if stop.is_set() or latest is None or latest.stop:
             return "land"
@@ -411,6 +427,7 @@ class WorkerLoop:
         return None
 
     def _report_progress(self) -> None:
+        """Report the metrics if they are due, or else the example count after every _COUNT_EVERY batches."""
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             # The sample may become due while the stream is idle.
@@ -428,6 +445,10 @@ class WorkerLoop:
             self._sample_reporter.report(at_once=at_once)
 
     def _snapshot_state(self, *, is_pausing: bool = False) -> None:
+        """Pass a copy of the offsets and metrics to the heartbeat thread, if there are new batches.
+
+        is_pausing: Whether to pass on the sample of recent examples even if it is not due.
+        """
         self._report_examples(at_once=is_pausing)
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:

@@ -26,7 +26,8 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     compute recommendations for the top-k metrics, and sample items for a retrieval loss.
     """
     client = RoutingClient(context.client.shards)
-    if features.stride is not None:  # the last step builds the lookups
+    # Only a model with a retrieval loss has a stride. Its last step samples items, and then builds the lookups.
+    if features.stride is not None:
         context = context._replace(needs_lookups=False)
 
     # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.

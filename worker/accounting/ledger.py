@@ -7,6 +7,14 @@ ends at or before them. Each batch arrives with a BatchResult (`learned`), whose
 - `spoilers` identifies single examples that were excluded from the gradient. They are quarantined.
 - `probabilities` is None if nothing was predicted.
 - `labels` is set only by a feed. It holds the impressions' clicks, and NaN for all other records.
+
+The batch itself is a PreparedBatch. Row i of its `records` and of its `batch` is the same example. These fields are set
+only in some jobs:
+
+- `replayed` counts the old examples that train.replay appended to `batch`.
+- `raw` has a closed loop's records as they were read, before any were rejected or sampled.
+- `arrivals` describes a replay with delayed labels, in which each record is read again when its label arrives.
+- `frozen` has the predictions that the frozen check made in advance for this or later batches (worker.lookahead).
 """
 
 from __future__ import annotations
@@ -123,6 +131,7 @@ class Ledger:
     event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind that time.
     warn: Reports the warnings that come with batches (PreparedBatch.notes). Each text is reported once.
     recent_batches: If set, it gets each new batch of the first pass, without replayed examples.
+    passes: The progress of early stopping, which the ledger only saves and restores.
     """
 
     def __init__(
@@ -138,6 +147,7 @@ class Ledger:
         observer: StreamObserver | None = None,
     ) -> None:
         self._metrics = metrics
+        # These buffers are flushed into `_metrics` when they are full, and whenever `metrics` is read.
         self._unscored: list[_Unscored] = []
         self._unscored_served: list[_UnscoredServed] = []
         self._hashes: list[tuple[U64, F32]] = []  # the hashes of the rows, and their labels
@@ -184,10 +194,10 @@ class Ledger:
             prepared = prepared.without_replayed
             learned = learned.truncate(prepared.batch.size)
         if learned.spoilers is not None and learned.probabilities is not None:
-            prepared, left = prepared.reject_rows(learned.spoilers, SPOILER)
-            sample = None if learned.retrieval is None else learned.retrieval.subset(left)
+            prepared, kept_rows = prepared.reject_rows(learned.spoilers, SPOILER)
+            sample = None if learned.retrieval is None else learned.retrieval.subset(kept_rows)
             learned = BatchResult(
-                learned.probabilities[left], gradients=learned.gradients, retrieval=sample
+                learned.probabilities[kept_rows], gradients=learned.gradients, retrieval=sample
             )
         return self._record_batch(prepared, learned, self.group_keys(prepared.records))
 
@@ -221,7 +231,7 @@ class Ledger:
 
     def reset_to_state(self, state: WorkerState | None) -> None:
         """Reset the counts to zero. Records before the offsets of `state` are not counted if they are read again."""
-        state = state or WorkerState({})
+        state = state or WorkerState(metrics={})
         self.metrics.reset_after(state.metrics)
         self.examples = 0
         self.counters = TrainingCounters()
@@ -254,7 +264,7 @@ class Ledger:
     def validate_batches(self, batches: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
         """Yield the batches without adding them to the totals. Raises UnusableDataError if too much is unusable."""
         for batch in batches:
-            self._track_unusable_records(batch, BatchResult(None))
+            self._track_unusable_records(batch, BatchResult(probabilities=None))
             self.check_unusable_share()
             yield batch
         self.check_unusable_share(has_ended=True)
@@ -285,7 +295,9 @@ class Ledger:
         """Count a batch's records, score its predictions, and return the number of examples trained on."""
         records = prepared.records
         batch = prepared.batch
+        # The quarantine keeps its own offsets, and ignores records and dropped batches that it has counted.
         self.quarantine.add(records.rejected)
+        # This compares the records with `positions`, so it must precede their advance.
         if prepared.raw is not None and self.validating:
             self._buffer_loop_traffic(prepared.raw)
 
@@ -310,6 +322,7 @@ class Ledger:
         if self.validating:
             self._score_batch(prepared, learned, batch, labels, predictions, groups)
 
+        # A listing is a recommender's record of weight 0, which only adds its item to the catalog.
         listings = 0 if batch.kinds is None else int(batch.is_kind(Kind.LISTING).sum())
         trained = batch.size - listings
         self._record_event_times(batch.event_ts_us)
@@ -364,8 +377,10 @@ class Ledger:
             predictions = predictions.select(rows)
             observer = None  # _record_impressions() has passed the batch to the guard
 
-        if not self._metrics.spec.has_labels:
-            self._send_events_to_guard(batch, labels)
+        if (
+            not self._metrics.spec.has_labels
+        ):  # a recommender, whose `labels` are the weights of its events
+            self._send_events_to_guard(batch, weights=labels)
             if observer is not None and learned.retrieval is not None:
                 observer.record_hits(learned.retrieval)
         elif not has_only_events:
@@ -450,12 +465,14 @@ class Ledger:
         item_feature = self._metrics.spec.shown
         shown = None if item_feature is None else batch.columns[item_feature].fids
         if groups is not None:
+            # The buffer does not hold group keys, so such a batch is scored at once.
             self._metrics.update(scored, labels, times_us, groups, slates, weights, shown)
         else:
             self._unscored.append(_Unscored(scored, labels, times_us, slates, weights, shown))
 
         if batch.hashes is not None:
             self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
+        # Estimate the buffered examples as if all batches had this size.
         if max(len(self._unscored), len(self._hashes)) * batch.size >= _SCORED_TOGETHER:
             self._flush_predictions()
 
@@ -508,7 +525,8 @@ class Ledger:
     def _record_frozen_check(self, prepared: PreparedBatch, labels: F32, live: F32) -> None:
         """Compare live predictions with those that the frozen check made in advance (worker.lookahead).
 
-        Later examples get more weight, because the check is meant to assess the latest model.
+        Later examples get more weight, because the check is meant to assess the latest model. Each label's
+        `frozen_sums.pending` holds the predictions that await their examples, by example key.
         """
         batch = prepared.batch
         keys = prepared.example_keys()
@@ -538,6 +556,7 @@ class Ledger:
         """Pass a batch's counts to the usability check. Skipped and lost records are neither usable nor unusable."""
         records = prepared.records
         rejected = [record for record in records.rejected if record.reason != LOST]
+        # A record is lost if it could not be read again after a failure, which is no fault of the data.
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
         if prepared.arrivals is not None:
@@ -547,6 +566,7 @@ class Ledger:
         self._usability.record(count, rejected, learned.dropped)
 
     def _record_event_times(self, event_ts_us: I64) -> None:
+        """Advance the event clock, and count the examples that are late relative to the clock at their arrival."""
         if not len(event_ts_us):
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)

@@ -33,7 +33,7 @@ class _WrittenOffsets(NamedTuple):
 class _Line(NamedTuple):
     """A line to append to the dead-letter file, with the partition offset to record once it is written."""
 
-    marks: dict[str, int]  # the field of _WrittenOffsets in which to record it
+    marks: dict[str, int]  # the dict of _WrittenOffsets that gets marks[partition] = upto
     partition: str
     upto: int
     text: str
@@ -44,7 +44,7 @@ class QuarantineState:
     """The counts of rejected records and dropped batches, up to some point in the stream.
 
     Per partition, `counted_upto` is the offset after the last rejected record, and `dropped_upto` the offset
-    after the last dropped batch.
+    after the last dropped batch. `dropped_positions` is the number of offsets that the dropped batches cover.
     """
 
     records: int = 0
@@ -90,6 +90,7 @@ class Quarantine:
 
         # The positions that the file covers. A restored state may be behind them.
         self._written = _WrittenOffsets({}, {})
+        # Whether the file may end within a line, so that the next write must begin with a newline.
         self._has_torn_line = False
         if self._path is not None:
             self._load_dead_letters(self._path)
@@ -148,6 +149,7 @@ class Quarantine:
 
         marks = self._written.batches
         first = spans[0]
+        # The file's position for batches is kept only in the partition of each batch's first span.
         if first.begin >= marks.get(first.partition, 0):
             parts = [asdict(span) for span in spans]
             more = {"and": parts[1:]} if parts[1:] else {}
@@ -178,6 +180,7 @@ class Quarantine:
         self._reasons[reason] += 1
 
     def _write_dead_letters(self, lines: Sequence[_Line]) -> None:
+        """Append the first lines that fit within `max_bytes`, and record their offsets once the write has succeeded."""
         if self._path is None or not lines:
             return
 
@@ -237,7 +240,7 @@ class Quarantine:
             entry = json.loads(line)
             partition = str(entry["partition"])
             reason = str(entry["reason"])
-            if "offset" in entry:
+            if "offset" in entry:  # a record's line; a dropped batch's line has "begin" and "end"
                 offset = int(entry.get("position", entry["offset"]))
                 if self._count_record(partition, offset, reason):
                     self._written.records[partition] = offset + 1

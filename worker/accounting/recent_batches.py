@@ -46,7 +46,8 @@ class RecentBatches:
     ) -> None:
         """Start with an empty sample.
 
-        is_recommender: Whether the job is a recommender or feed, of which only a scorer's examples are kept.
+        is_recommender: Whether the job is a recommender or feed, whose events are not kept. If it has a scorer, the
+            batch's result brings the examples on which the scorer trained, and those are kept.
         share: The worker's share of the job's sample.
         """
         self._layout = layout
@@ -90,6 +91,7 @@ class RecentBatches:
         self.recorded += size
         self._pending.append(predicted)
         self._pending_examples += size
+        # Drop the oldest batches as long as the newer ones still fill the sample.
         while self._pending_examples - self._pending[0].batch.size >= self.capacity:
             self._pending_examples -= self._pending.popleft().batch.size
 
@@ -100,7 +102,8 @@ class RecentBatches:
         ids = {}
         for member in self._layout.fields:
             column = FidColumn.concatenate([batch.columns[member.name] for batch in batches])
-            if member.pooling is not None and column.offsets is None:  # every list has one ID
+            # A list feature has no offsets if every list has one ID, so give it the offsets 0, 1, 2, ...
+            if member.pooling is not None and column.offsets is None:
                 column = column.select_ids(slice(None), np.arange(len(dense) + 1))
             ids[member.name] = column
 
@@ -120,6 +123,7 @@ class RecentBatches:
 
         names = self._spec.labels or ()
         targets = dict(zip(names, self._spec.label_targets, strict=False))
+        # Both arrays are [examples] or [examples, labels], and become [labels, examples].
         by_label = zip(names, np.atleast_2d(labels.T), np.atleast_2d(predictions.T), strict=False)
         return {
             name: LabelColumn(targets.get(name), values, predicted)
@@ -143,6 +147,7 @@ class SampleSchedule:
         self._size = size
         self._first_s = min(self._first_s, now_s)
 
+        # Waiting for as long as the time since the first sample doubles the intervals.
         age_s = now_s - self._first_s
         self._due_s = now_s + min(max(age_s, _FIRST_INTERVAL_S), _LONGEST_INTERVAL_S)
 

@@ -25,25 +25,29 @@ if TYPE_CHECKING:
 
 _VERSION = 1
 _HEADER = struct.Struct("<BQ")
-# A hundred group-by columns use half of this.
+# The limit of the uncompressed state. A hundred group-by columns use half of it.
 _MOST_BYTES = 64 << 20
-# Level 6 is 2 to 6% smaller but takes at least twice as long.
+# The level of zlib. Level 6 is 2 to 6% smaller but takes at least twice as long.
 _LEVEL = 1
 # Every state has these numbers, in this order. Other counters are saved only if they are not zero.
 _REQUIRED = ("examples", "batches_dropped", "positions_skipped", "event_ts_us", "late", "retimed")
+# Each counter's name in the saved state.
 _SAVED_AS = {name: name for name in TrainingCounters().counts()}
 _SAVED_AS["passed_over"] = "positions_skipped"
 
 
 class PassProgress(NamedTuple):
-    """A worker's early stopping (worker.early_stopping).
+    """The progress of a worker's early stopping (worker.early_stopping).
+
+    It is saved as a list without `generation`, so the fields must keep their order, with `generation` last.
 
     stream_end: The sum of the first pass's final offsets.
     partition: The worker's first partition.
-    records: The number of new records, including `held_out`.
-    made: The number of passes at the last check.
+    passes: The most passes that the job allows.
+    records: The number of new records, including the `held_out` ones.
+    made: The fractional number of passes done at the last check.
     best_at: The number of passes at which the held-out loss was `best_loss`.
-    generation: The fencing token of the assignment that made this progress. It is not saved.
+    generation: The fencing token of the assignment that made this progress.
     """
 
     stream_end: int
@@ -69,9 +73,12 @@ class PassProgress(NamedTuple):
 class WorkerState:
     """A worker's stream offsets and metrics as of its last batch. Another thread may safely encode it.
 
-    `positions` holds the offset reached in each partition. `examples` counts examples trained on, without
-    replays. `metrics` is the result of ProgressiveMetrics.to_dict. For the other fields, see worker.accounting.ledger.Ledger.
-    `prior_examples` are those that the shards' own count lacks. A state saved without it has only such examples.
+    metrics: The result of ProgressiveMetrics.to_dict().
+    positions: The offset reached in each partition.
+    examples: The number of examples trained on, without replayed ones.
+    event_ts_us: The latest event time.
+    prior_examples: The part of `examples` that the shards' own count does not include. The coordinator sets it. If a
+        state was saved without it, decode() takes all its examples for such.
     """
 
     metrics: Mapping[str, Any]
@@ -155,6 +162,7 @@ def _decompress_state(data: bytes) -> bytes:
         raise ValueError(f"the header declares {length} bytes; the limit is {_MOST_BYTES}")
 
     stream = zlib.decompressobj()
+    # The limit bounds the memory, and its extra byte reveals data that is too long.
     plain = stream.decompress(data[_HEADER.size :], length + 1)
     if len(plain) != length or not stream.eof or stream.unused_data:
         raise ValueError("the data's length does not match its header")

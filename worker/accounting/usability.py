@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import RejectedRecord
 
-# The window checked. A few thousand bad records do not stop a run, but a wrong setting soon does.
+# The check covers this many of the latest records. A few thousand bad records do not stop a run, but a wrong
+# setting soon does.
 WINDOW_RECORDS = 50_000
-# At the end of a short stream, fewer unusable records are tolerated if any record was usable.
+# Fewer unusable records than this are tolerated whatever their share, as long as any record was usable.
 _LEAST_UNUSABLE = 10
 _MAX_VALUE_CHARS = 80
 
@@ -171,6 +172,7 @@ class UsabilityMonitor:
         self._records += records
         self._unusable += blamed.total()
 
+        # Drop the oldest batches as long as the newer ones still fill the window.
         while self._records - self._parts[0].records >= WINDOW_RECORDS:
             gone = self._parts.popleft()
             self._records -= gone.records

@@ -4,9 +4,18 @@ Window n covers the event times from n to n + 1 times the window length. Two tes
 the window's number of examples, and _evaluate_window() tests its metrics, such as each column's missing-value rate.
 Each metric has four usual values: its recent median (row 0), and its medians in the three nearest hours of the day.
 
+The metrics form one vector, in the order of MetricSet.names. MetricSet also has these vectors: `rises` and `falls` say
+in which directions a change matters, `least` is the smallest change that does, and `shows_damage` marks the metrics
+whose large changes indicate damaged data, whoever the visitors are.
+
 A *visitor* is an independent source of examples. Visitors are not identified: the number of examples per visitor is
-estimated from the variance of the windows' counts. After a backfill, the baseline *settles* during the first live
-windows. _settled_windows() is 0 until it has learned one, and has its maximum during a backfill and without one.
+estimated from the variance of the windows' counts.
+
+After a backfill, the baseline *settles* during the first live windows. _settled_windows() gives the stage:
+
+    0                    No live window has been learned. Only signs of damage raise an alarm.
+    1 and more           The limits start wide, and shrink with each window (see _leeway()).
+    _SETTLING_WINDOWS    The usual limits apply. This also holds during a backfill, and in a job without one.
 """
 
 from __future__ import annotations
@@ -40,11 +49,11 @@ if TYPE_CHECKING:
     from trilith.worker.guard.observation import ObservedColumns
     from trilith.worker.guard.window_metrics import WindowMetrics
 
-# An alarm requires a change above all of these: multiples of the sampling noise, of the spread of recent
-# windows, and of the largest change in a good window, and the metric's minimum change (window_metrics.py).
-_BY_CHANCE = 6.0
-_BY_SPREAD = 8.0
-_BY_LARGEST = 1.25
+# A change raises an alarm only if it exceeds the metric's minimum change (MetricSet.least), and all of these multiples.
+_BY_CHANCE = 6.0  # of the sampling noise
+_BY_SPREAD = 8.0  # of the spread of recent windows
+_BY_LARGEST = 1.25  # of the largest change in a normal window
+# This lower bound on the noise prevents a division by zero.
 _LEAST_NOISE = 1e-9
 # The minimum numbers of examples and visitors for a decision.
 _LEAST_SAMPLE = 200.0
@@ -57,7 +66,7 @@ _LEAST_WINDOWS = 12
 # baseline learns the level and the noise of the live stream from its first windows.
 _AFTER_BACKFILL = 3.0
 _SETTLING_WINDOWS = 24
-# A share of one half, on the arcsine scale of the metrics.
+# The metrics store a share as 2 asin(sqrt(share)). This is the share of one half.
 _HALF = np.pi / 2
 # The name of the alarm about the number of examples.
 RATE = "examples"
@@ -116,6 +125,7 @@ class Guard:
         # These window numbers are -1 until there is such a window.
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
         # The first window after the backfill, and how many windows the baseline has learned since.
+        # The negations make the division round up.
         self._live_from = 0 if until_us is None else -(-until_us // self._window_us)
         self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
 
@@ -134,7 +144,7 @@ class Guard:
     ) -> tuple[Alarm, ...]:
         """Check the current, unfinished time window for anomalies, and return the active alarms.
 
-        `passed` is the fraction of the window's time that is complete.
+        `seen` summarizes the window so far, and `passed` is the fraction of its time that is complete.
         """
         if self.is_ready(number):
             anomalies: tuple[Alarm, ...] = ()
@@ -153,8 +163,6 @@ class Guard:
         if self._first_window < 0:
             self._first_window = number
 
-        begin_us = number * self._window_us
-        baseline = self._baseline
         usual = self._usual_rate(number)
         self._rates.clump = self._examples_per_visitor(number)
         is_rate_abnormal, rate_deviations = self._rates.close_window(
@@ -181,31 +189,41 @@ class Guard:
         if self.alarms and (evaluation is None or number <= self._last_alarm_window):
             return self.alarms
 
-        # The window is normal, so the baseline learns it.
+        # The window counts as normal, so the baseline learns it. Any anomalies are accepted, or in the warm-up.
         self.alarms = ()
-        settled = self._settled_windows(number)
-        if not settled:
+        is_first_live = self._settled_windows(number) == 0
+        if is_first_live:
             if evaluation is None:
                 return ()  # the live traffic has not begun, apart from a few trial requests
-            baseline.forget_recent()
+            self._baseline.forget_recent()
             self._rates.forget_recent()
 
         self._windows += 1
-        baseline.record_window_volume(begin_us, seen.example_count)
-        window_s = self.settings.window_s
-        self._rates.largest.add_window(rate_deviations, window_s)
+        self._baseline.record_window_volume(number * self._window_us, seen.example_count)
+        self._rates.largest.add_window(rate_deviations, self.settings.window_s)
         if evaluation is not None:
             if not anomalies:
+                # The baseline has adapted to the metrics that this window measured, so they are no longer accepted.
                 unmeasured = compress(self._metric_set.names, np.isnan(evaluation.metrics.values))
                 self.accepted = self.accepted.intersection(unmeasured)
-            # An accepted anomaly must not widen the range of good windows.
-            is_good = settled and len(alarms) == len(anomalies)
-            deviations = evaluation.away if is_good else np.zeros_like(evaluation.away)
-            passed_s = (number - max(self._last_learned_window, self._first_window)) * window_s
-            baseline.add_window(begin_us, passed_s, together, evaluation.metrics, deviations)
-            self._last_learned_window = number
-            self._live_windows += number >= self._live_from
+            has_accepted_anomaly = len(alarms) < len(anomalies)
+            is_typical = not is_first_live and not has_accepted_anomaly
+            self._learn_metrics(number, together, evaluation, is_typical=is_typical)
         return ()
+
+    def _learn_metrics(
+        self, number: int, seen: Observation, evaluation: _WindowEvaluation, *, is_typical: bool
+    ) -> None:
+        """Add an evaluated window to the baseline. Only a typical one may widen the range of normal deviations."""
+        deviations = evaluation.away if is_typical else np.zeros_like(evaluation.away)
+        previous = max(self._last_learned_window, self._first_window)
+        passed_s = (number - previous) * self.settings.window_s
+        begin_us = number * self._window_us
+        self._baseline.add_window(begin_us, passed_s, seen, evaluation.metrics, deviations)
+
+        self._last_learned_window = number
+        if number >= self._live_from:
+            self._live_windows += 1
 
     def accept_as_normal(self) -> None:
         """Clear the alarms, and treat new windows as normal until the baseline has adapted to them.
@@ -234,11 +252,13 @@ class Guard:
         return max(self._baseline.examples_per_visitor, self._leeway(number) ** 2)
 
     def _usual_rate(self, number: int) -> UsualRate:
-        """Return a window's usual example count. The first live window may be partial, so it is no upper limit."""
+        """Return the range of a window's usual example count."""
         usual = usual_rate(self._baseline.examples, number * self._window_us)
         settled = self._settled_windows(number)
-        if settled < 2:
-            return UsualRate(usual.fewest if settled else 0.0, usual.middle, np.inf)
+        if settled == 0:  # the backfill's rate sets no limit for live traffic
+            return UsualRate(fewest=0.0, middle=usual.middle, most=np.inf)
+        if settled == 1:  # the first live window may have been partial, so it is no upper limit
+            return UsualRate(fewest=usual.fewest, middle=usual.middle, most=np.inf)
         return usual
 
     def _raise_alarms(self, number: int, anomalies: tuple[Alarm, ...]) -> None:
@@ -247,9 +267,12 @@ class Guard:
                 alarm.figure in OF_SERVED or (alarm.figure == RATE and alarm.value < alarm.usual)
                 for alarm in anomalies
             )
-            self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
+            # Once the data is bad, it stays so until the alarms are cleared.
+            had_bad_data = bool(self.alarms) and self.has_bad_data
+            self.has_bad_data = had_bad_data or not is_harmless
             self.alarms = anomalies
             self._last_alarm_window = number
+            # The anomaly may have begun in the last normal window, which therefore must not widen the limits.
             self._rates.largest.drop_latest()
             self._baseline.largest.drop_latest()
 
@@ -274,34 +297,16 @@ class Guard:
         begin_us = number * self._window_us
         settled = self._settled_windows(number)
 
-        # `usual` and `change` are [baseline, metric]. A change in a harmless direction counts as 0.
         current = metrics.compute(seen, baseline.value_distributions_at(begin_us))
         usual = baseline.metrics.expected_at(begin_us)
-        normal = metrics.to_test_scale(metrics.nearest_normal(current.values, usual))
-        change = (metrics.to_test_scale(current.values) - normal) / baseline.units
-        change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
-        change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
+        nearest, deviations = self._nearest_baselines(current.values, usual)
 
-        # Compare with the nearest baseline.
-        magnitudes = np.where(np.isnan(change), np.inf, np.abs(change))
-        nearest = np.take_along_axis(usual, magnitudes.argmin(axis=0)[None], axis=0)[0]
-        deviations = magnitudes.min(axis=0)
-        deviations[np.isinf(deviations)] = 0.0
-
-        # With few visitors, one of them may have sent most examples.
         visitors = max(self._effective_sample_size(seen), 1.0)
-        leeway = self._leeway(number)
-        # A sign of damage gets leeway only in the first window after a backfill. A positive rate that crosses one half
-        # gets none, because it suggests swapped labels.
-        is_strict = metrics.shows_damage & (settled > 0)
-        is_strict[LABEL] |= (current.values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
-        least = metrics.least * np.where(is_strict, 1.0, leeway)
-        least += leeway * metrics.overdispersion / np.sqrt(visitors)
-        limit = np.maximum(least, _BY_SPREAD * baseline.spread)
-        limit = np.maximum(limit, _BY_LARGEST * baseline.largest.values)
+        limit = self._deviation_limits(number, current.values, nearest, visitors)
 
-        # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
-        # worst.
+        # `current.noise` assumes independent examples. A visitor's examples multiply the variance by up to
+        # `design_effect`, but only in some metrics, so the factor that the baseline has measured (`scatter`) applies if
+        # it is lower. Metrics that are usually 0 assume the worst.
         design_effect = max(seen.sampled_count, 1.0) / visitors
         noise = current.noise * np.sqrt(
             np.where(metrics.rises, np.minimum(baseline.scatter, design_effect), design_effect)
@@ -328,6 +333,41 @@ class Guard:
         )
         beyond_noise = np.nan_to_num(np.maximum(deviations - 2 * noise / baseline.units, 0.0))
         return _WindowEvaluation(alarms, current, beyond_noise)
+
+    def _nearest_baselines(self, values: F64, usual: F64) -> tuple[F64, F64]:
+        """Return, for each metric, the nearest of its usual values, and its deviation from that value.
+
+        usual: [baseline, metric]. A deviation is 0 if it is unknown, or in a harmless direction.
+        """
+        metrics = self._metric_set
+        normal = metrics.to_test_scale(metrics.nearest_normal(values, usual))
+        change = (metrics.to_test_scale(values) - normal) / self._baseline.units
+        change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
+        change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
+
+        # An unknown change is infinite at first, so that a known one is always nearer.
+        magnitudes = np.where(np.isnan(change), np.inf, np.abs(change))
+        nearest = np.take_along_axis(usual, magnitudes.argmin(axis=0)[None], axis=0)[0]
+        deviations = magnitudes.min(axis=0)
+        deviations[np.isinf(deviations)] = 0.0
+        return nearest, deviations
+
+    def _deviation_limits(self, number: int, values: F64, nearest: F64, visitors: float) -> F64:
+        """Return the deviation that each metric must exceed for an alarm."""
+        metrics = self._metric_set
+        leeway = self._leeway(number)
+
+        # A sign of damage gets leeway only in the first window after a backfill. A positive rate that crosses one half
+        # gets none, because it suggests swapped labels.
+        is_strict = metrics.shows_damage & (self._settled_windows(number) > 0)
+        crosses_half = (values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
+        is_strict[LABEL] |= crosses_half
+        least = metrics.least * np.where(is_strict, 1.0, leeway)
+        # With few visitors, one of them may have sent most examples.
+        least += leeway * metrics.overdispersion / np.sqrt(visitors)
+
+        limit = np.maximum(least, _BY_SPREAD * self._baseline.spread)
+        return np.maximum(limit, _BY_LARGEST * self._baseline.largest.values)
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -366,7 +406,9 @@ class Guard:
         self._last_learned_window = learned
         self.accepted = accepted
         self.served_from = served_from
-        if learned >= self._live_from:
+        if (
+            learned >= self._live_from
+        ):  # a baseline that was saved during the backfill has yet to settle
             self._live_windows = live
 
 

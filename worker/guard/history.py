@@ -38,6 +38,7 @@ _LONG, _RECENT, _FIRST_HOUR = range(3)
 _STD_PER_MAD = 1.4826
 # The smallest unit for changes of a numeric column's mean.
 _LEAST_UNIT = 1e-3
+# This lower bound on a variance prevents a division by zero.
 _LEAST_NOISE = 1e-12
 # The saved arrays of GuardBaseline: those with one value per metric, and all of them.
 _OF_METRICS = ("units", "ages_s", "scatter", "noise")
@@ -53,6 +54,7 @@ class GuardBaseline:
     units: The scale of its changes. For a mean, this is the typical deviation within a window.
     scatter: The ratio of its variance between windows to its sampling variance.
     noise: Its latest standard error.
+    largest: Its largest deviation in normal windows.
     """
 
     def __init__(self, metrics: MetricSet, fit_step_s: float) -> None:
@@ -70,7 +72,7 @@ class GuardBaseline:
         self.scatter: F64 = np.ones(len(metrics.names))
         self.noise: F64 = np.full(len(metrics.names), np.nan)
 
-        # The long-term, recent and 24 hourly distributions, and the window count of each.
+        # `shares` has the long-term, recent and 24 hourly distributions, and `seen` the number of windows in each.
         # `shares` is [distribution, column, value bucket, label], and sums to 1 over the last two axes.
         self.shares: F64 = np.zeros((_FIRST_HOUR + HOURS, columns, BUCKETS, 2))
         self.seen: F64 = np.zeros(_FIRST_HOUR + HOURS)
@@ -112,6 +114,7 @@ class GuardBaseline:
         """
         # The difference from the previous window has the sum of both windows' sampling variances.
         sampling_variance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
+        # `recent` is [window, metric], with the newest window first.
         squares = (now.values - self.metrics.recent[0]) ** 2 / sampling_variance
         self.scatter = update_running_median(self.scatter, squares, self.seen[_LONG] + 1)
         self.noise = now.noise
@@ -121,8 +124,13 @@ class GuardBaseline:
         self.spread = self._robust_deviation()
         self.largest.add_window(away, passed_s)
 
-        totals = seen.values.sum(axis=(1, 2), keepdims=True)
-        shares = seen.values / np.maximum(totals, 1.0)
+        self._update_distributions(begin_us, seen)
+        self._update_units(seen)
+
+    def _update_distributions(self, begin_us: int, window: Observation) -> None:
+        """Move the long-term and the recent distribution, and that of the window's hour, toward the window's."""
+        totals = window.values.sum(axis=(1, 2), keepdims=True)
+        shares = window.values / np.maximum(totals, 1.0)
         hour = begin_us // HOUR_US % HOURS
         weights = {_LONG: _LONG_WEIGHT, _RECENT: _RECENT_WEIGHT, _FIRST_HOUR + hour: _HOUR_WEIGHT}
         for row, weight in weights.items():
@@ -130,8 +138,13 @@ class GuardBaseline:
             # The first windows get equal weights.
             self.shares[row] += max(weight, 1 / self.seen[row]) * (shares - self.shares[row])
 
-        _, deviations = numeric_moments(seen)
-        means = self._metric_set.means
+    def _update_units(self, window: Observation) -> None:
+        """Move the unit of each numeric column's mean toward the column's standard deviation in the window.
+
+        `seen` must count the window already.
+        """
+        _, deviations = numeric_moments(window)
+        means = self._metric_set.means  # the slice of the metrics that are means
         weight = max(_LONG_WEIGHT, 1 / self.seen[_LONG])
         step = weight * (np.maximum(deviations, _LEAST_UNIT) - self.units[means])
         self.units[means] += np.nan_to_num(step)
@@ -149,7 +162,7 @@ class GuardBaseline:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
         names = list(self._metric_set.names)
-        saved = None
+        saved = None  # a mask of the metrics that the state has, or None if it has all
         if state.get("names") == [name for name in names if name not in OF_SERVED]:
             # Earlier releases did not check served predictions.
             saved = ~np.isin(names, OF_SERVED)

@@ -40,6 +40,7 @@ class ObservedColumns:
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
         """Return the columns to monitor for a model's features. Only the model's first label is monitored."""
+        # With several labels, `heads` has each label's name and whether it is numeric.
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
         inputs = (
             tuple(span.start for span in layout.dense_slices.values()) if layout.vectors else None
@@ -64,8 +65,9 @@ class WindowTotals(NamedTuple):
     """The totals of one time window.
 
     All fields except `examples` and `rejected` (invalid records) cover only a sample of the examples.
+    sample: The number of sampled examples. The fields from `labels` to `losses_squared` are sums over them.
     products: The sum of label × prediction.
-    gradients: The number of batches.
+    gradients: The number of sampled batches that had a dense gradient.
     norms: The sum of their log gradient norms.
     """
 
@@ -84,7 +86,7 @@ class WindowTotals(NamedTuple):
     norms_squared: float = 0.0
 
 
-# The positions of the fields of WindowTotals in Observation.sums.
+# The positions of the fields of WindowTotals in Observation.sums. The slices depend on the order of those fields.
 _position = WindowTotals._fields.index
 EXAMPLE_COUNT = _position("examples")
 REJECTED_COUNT = _position("rejected")

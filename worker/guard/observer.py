@@ -55,11 +55,13 @@ _WINDOWS_PER_S = 20.0
 # Buckets of asinh(value) are 0.5 wide, which covers 0.5 to two million of either sign.
 _PER_UNIT = 2.0
 _MIDDLE = MISSING // 2
-# An ID is hashed by multiplying it and keeping the top bits: 6 for its bucket, and 20 for its entry in _KnownIds.
+# An ID is hashed by multiplying it and keeping the top bits: 6 for its bucket, and 20 for its entry in _KnownIds. The
+# 64 buckets of values precede the bucket MISSING.
 _BUCKET_FACTOR = np.uint64(0x9E3779B97F4A7C15)
 _BUCKET_SHIFT = np.uint64(64 - 6)
 _ENTRY_FACTOR = np.uint64(0xC2B2AE3D27D4EB4F)
 _ENTRY_SHIFT = np.uint64(64 - 20)
+# These bits of a feature ID identify its value. They equal _NO_IDENTITY if the value is missing.
 _IDENTITY = np.uint64(IDENTITY_MASK)
 _NO_IDENTITY = np.uint64(MISSING_IDENTITY)
 
@@ -115,15 +117,17 @@ class StreamObserver:
 
     def reset(self) -> None:
         """Discard all data statistics, because the stream restarts at another offset or an earlier time."""
-        self._discard_windows(0)
+        self._discard_windows(first=0)
         self._clock_us = 0
 
     def record_rejected(self, records: int) -> None:
+        """Count invalid records in the current window, if it is known."""
         number = self._clock_us // self._window_us
         if records and number in self._windows:
             self._get_or_create_window(number).sums[REJECTED_COUNT] += records / self._stride
 
     def record_hits(self, sample: RetrievalSample) -> None:
+        """Count how often the recommended items (`top`) included the event's item (`wanted`), in the current window."""
         number = self._clock_us // self._window_us
         if number in self._windows:
             hits = int(np.count_nonzero(sample.top == sample.wanted[:, None]))
@@ -140,10 +144,13 @@ class StreamObserver:
         if not batch.size or batch.labels is None:
             return
 
-        before = self._clock_us // self._window_us
+        previous = self._clock_us // self._window_us  # 0 before the first batch
         window, windows = self._assign_windows(batch.event_ts_us)
-        if window != before and not self._can_open_windows(window - before if before else 1):
-            self._discard_windows(window + 1)
+        if window != previous:
+            opened = (window - previous) if previous else 1
+            if not self._can_open_windows(opened):
+                # The current window would be incomplete, so observation resumes with the next one.
+                self._discard_windows(first=window + 1)
         if window < self._first_window:
             return
 
@@ -161,8 +168,8 @@ class StreamObserver:
         if gradients:
             norm = _gradient_norm(gradients)
             if norm > 0:
-                value = float(np.log(norm))
-                sums[GRADIENT_SUMS] += (1.0, value, value * value)
+                log_norm = float(np.log(norm))
+                sums[GRADIENT_SUMS] += (1.0, log_norm, log_norm * log_norm)
 
         self._waiting.append(
             _sample_batch(batch, size, self._columns, predictions, window, windows, slates)
@@ -178,7 +185,7 @@ class StreamObserver:
         return ObservedWindows(self._clock_us, self._first_window, dict(self._windows))
 
     def _assign_windows(self, event_ts_us: I64) -> tuple[int, I64 | None]:
-        """Return the last example's time window, and all examples' windows if the batch spans several.
+        """Advance the clock, and return the last example's window and all examples' windows, or None if they are equal.
 
         A late example belongs to the window that is open when it arrives.
         """
@@ -252,8 +259,8 @@ class StreamObserver:
         served = np.concatenate([batch.served for batch in waiting]).astype(np.float64)
 
         is_new = self._known_ids.record(fids)
-        remembers = self._clock_us - self._since_us >= self._memory_us
-        is_one_window = windows[0] == windows[-1]
+        knows_usual_ids = self._clock_us - self._since_us >= self._memory_us
+        is_one_window = windows[0] == windows[-1]  # they ascend, as the clock does
         numbers = windows[:1] if is_one_window else np.unique(windows)
         for number in numbers.tolist():
             if number not in self._windows:
@@ -263,13 +270,15 @@ class StreamObserver:
             self._count_predictions(seen, labels[rows], predictions[rows], served[rows])
             positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)
             self._count_features(seen, fids[:, rows], dense[rows], positive)
-            if remembers:
+            if knows_usual_ids:
+                # For each ID column, `unseen` counts the IDs that were looked up, and those that were new.
                 seen.unseen[:, 0] += fids[:, rows].shape[1]
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
     def _count_predictions(
         self, seen: Observation, labels: F64, predictions: F64, served: F64
     ) -> None:
+        """Add to a window's sums. NaN is a missing label, a missing prediction, or an example that was not served."""
         has_label = np.isfinite(labels)
         is_scored = has_label & np.isfinite(predictions)
         seen.sums[SCORE_SUMS] += self._score_sums(labels[is_scored], predictions[is_scored])
@@ -303,7 +312,8 @@ class StreamObserver:
         )
 
     def _count_features(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
-        buckets = (fids * _BUCKET_FACTOR >> _BUCKET_SHIFT).astype(np.int64)
+        """Count the examples by column, value bucket and label, and add to the moments of the numeric columns."""
+        buckets = ((fids * _BUCKET_FACTOR) >> _BUCKET_SHIFT).astype(np.int64)
         buckets[(fids & _IDENTITY) == _NO_IDENTITY] = MISSING
 
         if dense.shape[1]:
@@ -322,7 +332,11 @@ class StreamObserver:
 
 
 class _KnownIds:
-    """An approximate set of recently seen IDs, kept in two rotating hash bitmaps of a million entries."""
+    """An approximate set of recently seen IDs, kept in two rotating hash bitmaps of a million entries.
+
+    An ID is known if either bitmap has it. Once `_new` is about a quarter full, it replaces `_old`, and starts empty.
+    `_places` is scratch space for record().
+    """
 
     def __init__(self) -> None:
         self._new: Bool = np.zeros(1 << 20, np.bool_)
@@ -332,7 +346,7 @@ class _KnownIds:
 
     def record(self, fids: U64) -> Bool:
         """Mark feature IDs as seen, and return a mask of those that were new."""
-        entries = (fids * _ENTRY_FACTOR >> _ENTRY_SHIFT).astype(np.int64)
+        entries = ((fids * _ENTRY_FACTOR) >> _ENTRY_SHIFT).astype(np.int64)
         is_marked = self._new[entries]
         places = np.arange(entries.size, dtype=np.int32).reshape(entries.shape)
         self._places[entries] = places
@@ -358,7 +372,7 @@ def _sample_batch(
     slates: I64 | None,
 ) -> _Sample:
     """Return an evenly spread sample of a batch. `window` applies to all examples if `windows` is None."""
-    stride = -(-batch.size // most)
+    stride = -(-batch.size // most)  # rounded up, so the sample has at most `most` examples
     # A fixed stride would sample the same few positions of every slate. Each row is therefore shifted within
     # its stride by the fractional part of a multiple of the golden ratio. Those parts spread evenly over [0, 1).
     starts = np.arange(0, batch.size, stride)
@@ -371,7 +385,9 @@ def _sample_batch(
         labels = labels[:, 0]
         predictions = predictions[:, 0]
         served = served[:, 0]
-    if columns.order_metric and slates is not None:
+    if (
+        columns.order_metric and slates is not None
+    ):  # only the order within each slate is meaningful
         predictions = slate_ranks(predictions, slates)
         served = slate_ranks(served, slates)
 
@@ -396,11 +412,13 @@ def _first_fids(column: FidColumn, rows: I64) -> U64:
     ends = column.offsets[1:][rows]
     if not len(column.fids):
         return np.full(len(begins), _NO_IDENTITY)
+    # An empty list at the end begins beyond the array, so clip the index. The result of any empty list is replaced.
     firsts = column.fids[np.minimum(begins, len(column.fids) - 1)]
     return np.where(begins < ends, firsts, _NO_IDENTITY)
 
 
 def _gradient_norm(gradients: Mapping[str, F32]) -> float:
+    """Return the norm of a push's dense gradients, without the pushed values that are statistics, buffers or settings."""
     flat = (
         gradient.reshape(-1)
         for name, gradient in gradients.items()
