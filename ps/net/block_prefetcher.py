@@ -31,6 +31,9 @@ class BlockPrefetcher:
     read: The function that fetches updates, such as BlockSource.read.
     on_news: Called in this thread when updates are ready, or when the reader must handle an error.
     on_moved: Called when the polled process is no longer the shard's leader, so the new one must be found.
+
+    The thread fetches the updates after `_end`, and then waits until take() has removed them. An error that requires a
+    new snapshot is kept in their place, and take() raises it. The thread retries after any other error.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class BlockPrefetcher:
         self._on_news = on_news
         self._wait_s = wait_s
 
+        # This condition guards the private attributes below. Only the thread writes `fault`, without the lock.
         self._changed = threading.Condition()
         self._stopped = False
         # Both cursors are None during a pause, and until the first one is known.
@@ -118,7 +122,7 @@ class BlockPrefetcher:
             except (BlockGapError, ForeignBlockError) as error:
                 failures = 0
                 self.fault = None
-                should_notify = self._store_blocks(after, [], error)
+                should_notify = self._store_blocks(after, blocks=[], gap_error=error)
             except NotLeadingError as error:
                 failures += 1
                 should_notify = False
@@ -154,6 +158,7 @@ class BlockPrefetcher:
             return bool(blocks) or gap_error is not None
 
     def _record_fault(self, error: Exception, failures: int) -> None:
+        """Set `fault`. Log every unexpected error, but a PsError only if it is the first failure in a row."""
         if self._stopped:
             return
         fault = f"{type(error).__name__}: {error}"

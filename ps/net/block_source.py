@@ -74,11 +74,15 @@ class FallbackSource:
         self._shards = shards
         self._store = store
         self._selection = selection
+        # The last version from which neither source could continue. Only a newer stored snapshot helps the reader.
         self._lost_cursor: Cursor | None = None
         self._closed = threading.Event()
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Return the model updates after version `after`, from the shard's leader or a checkpoint."""
+        """Return the model updates after version `after`, from the shard's leader or a checkpoint.
+
+        Raises the leader's error if the leader fails and the store has no such updates.
+        """
         leader_error: PsError | None = None
         if self.leader is not None:
             try:

@@ -37,8 +37,12 @@ class Channel:
     def __init__(
         self, connected: socket.socket, token: bytes, tls: Tls | None, host: str | None = None
     ) -> None:
-        """Take over a socket, negotiate TLS, and authenticate the client, which passes the server's `host`."""
+        """Take over a socket, negotiate TLS, and have the client prove that it knows `token`.
+
+        host: The server's host name at the client's end, and None at the server's end.
+        """
         self._socket = connected
+        # MSG_WAITALL fills a whole buffer in one call, but a TLS socket accepts no flags.
         self._flags = int(socket.MSG_WAITALL) if tls is None else 0
         self._close_lock = threading.Lock()
         self._prelude = memoryview(bytearray(wire.FRAME.size))
@@ -59,7 +63,7 @@ class Channel:
                 context = ssl_context(tls, is_server=is_server)
                 server_name = (tls.server_name or host) if host else host
                 self._socket = context.wrap_socket(
-                    connected, is_server, server_hostname=server_name
+                    connected, server_side=is_server, server_hostname=server_name
                 )
             self._authenticate(token, is_server=is_server)
             self._socket.settimeout(None)
@@ -70,7 +74,10 @@ class Channel:
     def _authenticate(self, token: bytes, *, is_server: bool) -> None:
         if not is_server:
             self.write(token)
-        elif not hmac.compare_digest(self.read(memoryview(bytearray(len(token)))), token):
+            return
+
+        received_token = self.read(memoryview(bytearray(len(token))))
+        if not hmac.compare_digest(received_token, token):
             raise PermissionError("the token is wrong")
 
     def send(self, messages: Iterable[wire.Packed]) -> None:

@@ -55,13 +55,16 @@ def error_metadata(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
 def serialize_error(error: PsError) -> tuple[str, bytes]:
     """Return an error's class name, and its message and attributes as a JSON object."""
     # Use the nearest class that the client can rebuild.
-    kind = next(kind for kind in type(error).__mro__ if KINDS.get(kind.__name__) is kind)
+    kind = next(base for base in type(error).__mro__ if KINDS.get(base.__name__) is base)
     facts = json.dumps({"message": str(error), "facts": vars(error)}, default=str)
     return kind.__name__, facts.encode()
 
 
 def deserialize_error(kind: str, message: str, facts: bytes | None) -> PsError:
-    """Rebuild a server's exception. If its attributes are missing, use its nearest plain base class."""
+    """Rebuild a server's exception from the class name `kind` and the JSON `facts` of serialize_error().
+
+    If `facts` is missing or unreadable, the result has `message` and the nearest class that takes only a message.
+    """
     error_class = KINDS.get(kind, PsError)
     if facts is not None:
         try:
@@ -79,5 +82,5 @@ def deserialize_error(kind: str, message: str, facts: bytes | None) -> PsError:
 
 
 def _takes_only_message(kind: type) -> bool:
-    """Return whether an exception class takes only a message."""
+    """Return whether an exception class inherits the built-in __init__(), and so takes only a message."""
     return not any("__init__" in vars(base) for base in kind.__mro__ if issubclass(base, PsError))

@@ -3,14 +3,13 @@
 Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server
 sent. Decoded arrays are views of the message.
 
-Pushes, pulls and their responses are array messages, which consist of fixed `numbers`, `groups` of named arrays, and
-string `labels`. All others are lists of fields, which the decoder reads in the encoder's order. The argument of
-header_reader() is the number of fields, and a request starts with the three of its TargetShard.
+Pushes, pulls and their responses are array messages, which consist of `numbers`, `groups` of named arrays, and string
+`labels`. All other messages are lists of fields, and each such request starts with the three fields of its TargetShard.
+Every read_*() call of a decoder consumes the next field, so the calls must have the order of the encoder's list.
 """
 
 from __future__ import annotations
 
-from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
 from trilith.base.errors import CorruptMessageError, ShapeError
@@ -43,10 +42,13 @@ if TYPE_CHECKING:
     from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
 
+# The largest valid number of embeddings per example (Origin.fields).
 _MOST_FIELDS = 1 << 16
+# The largest valid event time in a Report. A tick is two seconds.
 _MOST_TICK = 1 << 62
-# A report has one tick for each power of two of its examples.
+# The most event times in a Report, which has those of a worker's 1st, 2nd, 4th, 8th, ... next example.
 _MAX_TICKS = 32
+# A push waits at most this long for its turn, even if it requests more.
 _LONGEST_TURN_WAIT_MS = 1_000
 # Array messages have a fixed count of numbers, so these values stand for absent ones.
 _NO_VERSION = (-1,)
@@ -80,7 +82,7 @@ def encode_open_request(requested: TargetShard) -> bytes:
 
 
 def decode_open_request(data: bytes) -> TargetShard:
-    with Message(data, MessageKind.OPEN).header_reader(3) as head:
+    with Message(data, MessageKind.OPEN).header_reader(length=3) as head:
         return _target_shard(head)
 
 
@@ -89,8 +91,10 @@ def encode_open_response(port: int, ticket: bytes) -> bytes:
 
 
 def decode_open_response(data: bytes) -> tuple[int, bytes]:
-    with _decode_response(data, MessageKind.OPENED).header_reader(2) as head:
-        return head.read_int(1, 65_535), head.read_bytes()
+    with _decode_response(data, MessageKind.OPENED).header_reader(length=2) as head:
+        port = head.read_int(least=1, most=65_535)
+        ticket = head.read_bytes()
+        return port, ticket
 
 
 def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: DensePull) -> Packed:
@@ -101,7 +105,8 @@ def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: DensePull) -> 
 def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], DensePull]:
     _expect_kind(message, MessageKind.PULL)
     has_dense, is_small = message.numbers
-    return message.groups[0], "small" if is_small else bool(has_dense)
+    fids = message.groups[0]
+    return fids, ("small" if is_small else bool(has_dense))
 
 
 def encode_pull_response(pulled: PulledWeights) -> Packed:
@@ -114,7 +119,8 @@ def encode_pull_response(pulled: PulledWeights) -> Packed:
 def decode_pull_response(message: ArrayMessage) -> PulledWeights:
     _expect_kind(message, MessageKind.PULLED)
     rows, dense = message.groups
-    return PulledWeights(rows, dense, message.numbers if message.numbers[0] >= 0 else ())
+    has_version = message.numbers[0] >= 0  # _NO_VERSION is negative
+    return PulledWeights(rows, dense, message.numbers if has_version else ())
 
 
 def encode_push_request(push: Push) -> Packed:
@@ -141,6 +147,8 @@ def encode_push_request(push: Push) -> Packed:
         update.check(table)
         state_fids[table], state[table] = update
 
+    # decode_push_request() names these numbers in order. They end with the bounds of each span, whose partition is
+    # sent as a label.
     origin = push.origin
     ingest_us = push.ingest_us
     numbers: list[float] = [
@@ -172,11 +180,14 @@ def decode_push_request(message: ArrayMessage) -> Push:
         raise CorruptMessageError(
             "a push has an invalid fencing token, origin or count of examples"
         )
+    # Each trained table needs IDs, gradients and counts. Only those tables may have projections, which are optional.
     are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= projections.keys()
     if not are_gradients_complete or state_fids.keys() != state.keys():
         raise CorruptMessageError("a push lacks some arrays of a table")
+    begins = span_bounds[::2]
+    ends = span_bounds[1::2]
     try:
-        spans = tuple(map(Span, message.labels, span_bounds[::2], span_bounds[1::2]))
+        spans = tuple(map(Span, message.labels, begins, ends))
     except ValueError as error:
         raise CorruptMessageError(f"invalid push message: {error}") from error
 
@@ -224,7 +235,8 @@ def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
     expects_response = kind >= MessageKind.PULLED
     if expects_response and message.kind == MessageKind.REJECTION and len(message.labels) == 2:
         name, facts = message.labels
-        raise deserialize_error(name, facts, facts.encode())
+        # The JSON in `facts` includes the error's message. If it cannot be parsed, it serves as the message itself.
+        raise deserialize_error(name, message=facts, facts=facts.encode())
     raise CorruptMessageError(
         f"received a message of kind {message.kind}, expected {kind.name.lower()}"
     )
@@ -236,7 +248,7 @@ def encode_fence_request(requested: TargetShard, owners: Mapping[str, int]) -> b
 
 
 def decode_fence_request(data: bytes) -> tuple[TargetShard, dict[str, int]]:
-    with Message(data, MessageKind.FENCE).header_reader(4) as head:
+    with Message(data, MessageKind.FENCE).header_reader(length=4) as head:
         return _target_shard(head), head.read_ints_by_name("owners")
 
 
@@ -245,7 +257,7 @@ def encode_fence_response() -> bytes:
 
 
 def decode_fence_response(data: bytes) -> None:
-    with _decode_response(data, MessageKind.FENCED).header_reader(0):
+    with _decode_response(data, MessageKind.FENCED).header_reader(length=0):
         pass
 
 
@@ -254,7 +266,7 @@ def encode_positions_request(requested: TargetShard) -> bytes:
 
 
 def decode_positions_request(data: bytes) -> TargetShard:
-    with Message(data, MessageKind.POSITIONS).header_reader(3) as head:
+    with Message(data, MessageKind.POSITIONS).header_reader(length=3) as head:
         return _target_shard(head)
 
 
@@ -264,7 +276,7 @@ def encode_positions_response(positions: Positions) -> bytes:
 
 
 def decode_positions_response(data: bytes) -> Positions:
-    with _decode_response(data, MessageKind.REACHED).header_reader(1) as head:
+    with _decode_response(data, MessageKind.REACHED).header_reader(length=1) as head:
         return head.read_ints_by_name("positions")
 
 
@@ -288,9 +300,9 @@ def encode_align_request(requested: TargetShard, report: Report, wait_ms: int) -
 
 
 def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
-    with Message(data, MessageKind.ALIGN).header_reader(11) as head:
+    with Message(data, MessageKind.ALIGN).header_reader(length=11) as head:
         requested = _target_shard(head)
-        reader = (head.read_int(), head.read_str())
+        reader = (head.read_int(), head.read_str())  # the fencing token and the first partition
 
         state = head.read_str()
         listed = head.read_nested("ticks")
@@ -307,16 +319,20 @@ def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
         member = head.read_optional_nested("membership")
         membership = None if member is None else _decode_membership(member)
         report = Report(reader, cast("State", state), ticks, fits_until, is_live, membership)
-        return requested, report, head.read_int()
+        wait_ms = head.read_int()
+        return requested, report, wait_ms
 
 
 def encode_align_response(window: Window | None) -> bytes:
     """Encode the event-time range that a worker may train on next, or None if it must ask again."""
-    return encode_message(MessageKind.WINDOW, [None if window is None else astuple(window)])
+    fields = None
+    if window is not None:
+        fields = [window.end, window.batch_size, window.has_barrier, window.is_behind]
+    return encode_message(MessageKind.WINDOW, [fields])
 
 
 def decode_align_response(data: bytes) -> Window | None:
-    with _decode_response(data, MessageKind.WINDOW).header_reader(1) as head:
+    with _decode_response(data, MessageKind.WINDOW).header_reader(length=1) as head:
         fields = head.read_optional_nested("window")
         if fields is None:
             return None
@@ -329,12 +345,20 @@ def decode_align_response(data: bytes) -> Window | None:
 
 
 def encode_meet_request(requested: TargetShard, arrival: Arrival, wait_ms: int) -> bytes:
-    counted = sorted(arrival.counted.items())
-    return encode_message(MessageKind.MEET, [*requested, *arrival[:-1], counted, wait_ms])
+    """Encode a worker's request to take turns with others, and how long it will wait for them."""
+    fields = [
+        arrival.generation,
+        arrival.member,
+        arrival.members,
+        arrival.attempt,
+        arrival.start,
+        sorted(arrival.counted.items()),
+    ]
+    return encode_message(MessageKind.MEET, [*requested, *fields, wait_ms])
 
 
 def decode_meet_request(data: bytes) -> tuple[TargetShard, Arrival, int]:
-    with Message(data, MessageKind.MEET).header_reader(10) as head:
+    with Message(data, MessageKind.MEET).header_reader(length=10) as head:
         requested = _target_shard(head)
         arrival = Arrival(
             generation=head.read_int(),
@@ -344,16 +368,21 @@ def decode_meet_request(data: bytes) -> tuple[TargetShard, Arrival, int]:
             start=head.read_optional_int(),
             counted=head.read_ints_by_name("counted"),
         )
-        return requested, arrival, head.read_int()
+        wait_ms = head.read_int()
+        return requested, arrival, wait_ms
 
 
 def encode_meet_response(rotation: Rotation | None) -> bytes:
-    fields = None if rotation is None else [*rotation[:-1], sorted(rotation.counted.items())]
+    """Encode a worker's place among those that take turns, or None if it must ask again."""
+    fields = None
+    if rotation is not None:
+        counted = sorted(rotation.counted.items())
+        fields = [rotation.number, rotation.rank, rotation.workers, rotation.is_over, counted]
     return encode_message(MessageKind.ROTATION, [fields])
 
 
 def decode_meet_response(data: bytes) -> Rotation | None:
-    with _decode_response(data, MessageKind.ROTATION).header_reader(1) as head:
+    with _decode_response(data, MessageKind.ROTATION).header_reader(length=1) as head:
         fields = head.read_optional_nested("rotation")
         if fields is None:
             return None
@@ -378,13 +407,13 @@ def encode_read_request(
 
 def decode_read_request(data: bytes) -> ReadRequest:
     message = Message(data, MessageKind.READ, MessageKind.READ_SELECTED)
-    selects = message.kind is MessageKind.READ_SELECTED
-    with message.header_reader(7 if selects else 5) as head:
+    has_selection = message.kind is MessageKind.READ_SELECTED
+    with message.header_reader(length=7 if has_selection else 5) as head:
         target = _target_shard(head)
         after = head.read_nested("cursor", 2).read_cursor()
-        return ReadRequest(
-            target, after, head.read_int(), _decode_selection(head) if selects else None
-        )
+        wait_ms = head.read_int()
+        selection = _decode_selection(head) if has_selection else None
+        return ReadRequest(target, after, wait_ms, selection)
 
 
 def encode_base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:
@@ -398,9 +427,11 @@ def encode_base_request(requested: TargetShard, selection: Selection | None = No
 
 def decode_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
     message = Message(data, MessageKind.BASE, MessageKind.BASE_SELECTED)
-    selects = message.kind is MessageKind.BASE_SELECTED
-    with message.header_reader(5 if selects else 3) as head:
-        return _target_shard(head), _decode_selection(head) if selects else None
+    has_selection = message.kind is MessageKind.BASE_SELECTED
+    with message.header_reader(length=5 if has_selection else 3) as head:
+        target = _target_shard(head)
+        selection = _decode_selection(head) if has_selection else None
+        return target, selection
 
 
 def encode_block_response(n_bytes: int) -> bytes:
@@ -409,7 +440,7 @@ def encode_block_response(n_bytes: int) -> bytes:
 
 
 def decode_block_response(data: bytes) -> int:
-    with _decode_response(data, MessageKind.BLOCK).header_reader(1) as head:
+    with _decode_response(data, MessageKind.BLOCK).header_reader(length=1) as head:
         return head.read_int()
 
 
@@ -424,13 +455,17 @@ def _decode_response(data: bytes, kind: MessageKind) -> Message:
     message = Message(data, kind, MessageKind.REJECTION)
     if message.kind is not MessageKind.REJECTION:
         return message
-    with message.header_reader(3) as head:
-        error = deserialize_error(head.read_str(), head.read_str(), head.read_bytes())
+    with message.header_reader(length=3) as head:
+        error = deserialize_error(
+            kind=head.read_str(), message=head.read_str(), facts=head.read_bytes()
+        )
     raise error
 
 
 def _target_shard(head: FieldReader) -> TargetShard:
-    return TargetShard(head.read_int(), head.read_int(least=1), head.read_optional_int())
+    return TargetShard(
+        shard=head.read_int(), shards=head.read_int(least=1), generation=head.read_optional_int()
+    )
 
 
 def _decode_selection(head: FieldReader) -> Selection:
@@ -443,7 +478,8 @@ def _decode_selection(head: FieldReader) -> Selection:
         tables.append((name, columns))
     buckets = head.read_nested("buckets", 2)
     first = buckets.read_int(most=BUCKETS)
-    return Selection(tuple(tables), BucketRange(first, buckets.read_int(first, BUCKETS)))
+    end = buckets.read_int(least=first, most=BUCKETS)
+    return Selection(tuple(tables), BucketRange(first, end))
 
 
 def _decode_membership(fields: FieldReader) -> Membership:

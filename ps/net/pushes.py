@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class PendingRequest(Generic[T]):
-    """A queued or sent request."""
+    """A queued or sent request. `outcome` is None until it gets a decoded response or an error."""
 
     stream: RequestStream
     decode: Callable[[ArrayMessage], T]
@@ -46,6 +46,7 @@ class RequestStream:
     connect: Opens the connection, given the call's response.
     error_of: Converts an error of the call or the connection, or None for a timeout, to a PsError.
     on_response: Called after every response from the shard.
+    deadline_s: The timeout for connecting, and for each round trip.
 
     The stream is in one of three states:
     - Idle: flush() may send the queued requests.
@@ -54,6 +55,7 @@ class RequestStream:
     - Awaiting (`_in_flight` > 0, and not busy): the next waiting thread reads the responses for everyone.
 
     `_pending` holds all unanswered requests in order. The first `_in_flight` were sent, and the rest match `_unsent`.
+    The stream has ended once `_error` is set. All these attributes change only under `_lock`.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class RequestStream:
         self._unsent: list[Packed] = []
         self._channel: Channel | None = None
 
-        # While the stream is busy, one thread is connecting, sending or receiving, and must end by _due_s.
+        # The stream starts busy, because its own thread must connect first.
         self._is_busy = True
         self._due_s = clock.monotonic_s() + deadline_s
         self._in_flight = 0
@@ -102,7 +104,7 @@ class RequestStream:
         return pending
 
     def flush(self) -> None:
-        """Send the queued requests now, or once the response in flight has been read."""
+        """Send the queued requests if the stream is idle. Otherwise a later flush() or wait_for() sends them."""
         with self._lock:
             if self._is_busy or self._in_flight or not self._unsent:
                 return
@@ -123,9 +125,13 @@ class RequestStream:
         return request.outcome
 
     def _wait_or_receive(self, request: PendingRequest[T]) -> None:
-        """Wait for the thread that is using the connection, or else read the response in flight."""
+        """Wait for the thread that is using the connection, or else read the responses in flight.
+
+        This returns at once if the stream is idle, and ends the stream if the deadline passes.
+        """
         with self._lock:
-            if request.outcome is not None or not (self._is_busy or self._in_flight):
+            is_idle = not self._is_busy and not self._in_flight
+            if request.outcome is not None or is_idle:
                 return
 
             now_s = self._clock.monotonic_s()
@@ -136,13 +142,15 @@ class RequestStream:
             if may_read:
                 self._is_busy = True
                 self._due_s = max(self._due_s, now_s + self._deadline_s / 2)
-            elif self._changed.wait(self._due_s - now_s):
-                return
+            else:
+                has_changed_in_time = self._changed.wait(self._due_s - now_s)
+                if has_changed_in_time:
+                    return
 
         if may_read:
             self._run_exclusively(self._receive_responses)
         else:
-            self._fail_stream(None)
+            self._fail_stream(cause=None)  # a timeout
 
     def close(self, error: PsError) -> None:
         """End the stream and fail its pending requests, which may have taken effect anyway. Idempotent."""
@@ -158,7 +166,9 @@ class RequestStream:
         self._call.cancel()
 
     def _fail_stream(self, cause: grpc.RpcError | OSError | None) -> None:
-        # A rejection ends the call and the connection, but does not make the shard unavailable.
+        """End the stream after a failure of the call or the connection, or after a timeout if `cause` is None."""
+        # Converting the cause marks the shard as unavailable, so this is skipped if the stream has already ended. For
+        # example, a rejection ends the call and the connection, although the shard is available.
         self.close(self._error or self._make_error(cause))
 
     def _run_exclusively(self, operation: Callable[[Channel], None]) -> None:
@@ -198,7 +208,8 @@ class RequestStream:
     def _run(self, connect: Callable[[bytes], Channel]) -> None:
         """Connect, and then enforce deadlines until the stream ends. Runs in the stream's own thread."""
         try:
-            channel = connect(next(self._call, b""))
+            open_response = next(self._call, b"")  # connect() rejects an empty one
+            channel = connect(open_response)
         except PsError as error:
             self.close(error)
         except grpc.RpcError as error:
@@ -218,10 +229,12 @@ class RequestStream:
                     self._changed.wait_for(lambda: not self._is_busy)
 
     def _enforce_deadlines(self) -> None:
+        """Fail the stream if a thread is still using the connection at `_due_s`. Return once the stream has ended."""
+        # A thread that makes the stream busy gets at least half the timeout, so polling at that interval is in time.
         left_s = self._deadline_s
         while not self._ended.wait(min(left_s, self._deadline_s / 2)):
             with self._lock:
                 now_s = self._clock.monotonic_s()
                 left_s = self._due_s - now_s if self._is_busy else self._deadline_s
             if left_s <= 0:
-                self._fail_stream(None)
+                self._fail_stream(cause=None)

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     # Connects to a shard's leader, given the total number of shards.
     Connect = Callable[[Leader, int], BlockSource]
 
+_NO_WAIT_S = 0.0
+
 
 @dataclass(frozen=True, slots=True)
 class ReceiverStatus:
@@ -42,9 +44,13 @@ class ReceiverStatus:
 
 @dataclass
 class _FollowedShard:
-    """The receiver's state for one shard. `missed` is set until the updates from a pause have been delivered.
+    """The receiver's state for one shard and its leader. The last three fields carry over to the next leader.
 
-    live_base: The version of the last snapshot from a leader, which may include unpublished updates.
+    leader: None while the shard has no leader.
+    after: The version that the reader last passed to read(), or None before its first call.
+    missed: Set by resume(), until the reader gets the updates from the pause or a new snapshot.
+    live_base: The version of the reader's last snapshot if it came from a leader, and else None. Such a snapshot may
+        include unpublished updates.
     """
 
     leader: Leader | None
@@ -59,6 +65,9 @@ class LeaderReceiver:
     """A BlockReceiver that receives model updates from each shard's current leader, with one thread per shard.
 
     Updates missed during a pause are merged into one, so that a state that was rolled back is never served.
+
+    Other threads may change the routing table, pause or close while the reader is in read() or base(). `_lock` orders
+    these changes, and is not held during a fetch, so a fetch checks `_paused` and `_closed` again before it delivers.
 
     routing_table: The initial list of leaders, which fixes the number of shards.
     connect: Opens a connection to a leader.
@@ -90,7 +99,8 @@ class LeaderReceiver:
 
         self.routing_table = routing_table
         self._shards = [
-            self._follow(shard, leader, None) for shard, leader in enumerate(routing_table.leaders)
+            self._follow(shard, leader, before=None)
+            for shard, leader in enumerate(routing_table.leaders)
         ]
 
     def on_new_block(self, callback: Callable[[], None]) -> None:
@@ -138,8 +148,9 @@ class LeaderReceiver:
         self._on_update()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's updates after model version `after_epoch`. Blocks only just after a resume().
+        """Return a shard's prefetched updates after model version `after_epoch`, or [] during a pause.
 
+        This waits for the network only after resume(), until it has fetched the updates from the pause.
         Raises ForeignBlockError if the reader may have updates that were lost with a leader.
         """
         after = Cursor(after_epoch, generation)
@@ -170,13 +181,14 @@ class LeaderReceiver:
         source = followed.source
         # After a pause, a checkpoint may still hold a state that was rolled back, so only the leader is used.
         pieces = source.leader_snapshot() if followed.missed else source.base(beyond=followed.after)
+        # The source increments this count after the last piece, if the snapshot came from the leader.
         earlier_leader_bases = self._counts.bases_from_leader
 
         cursor = None
         try:
             while not self._paused and not self._closed:
                 piece = next(pieces, None)
-                if piece is None:
+                if piece is None:  # the snapshot is complete, and `cursor` is its version
                     followed.missed = False
                     came_from_leader = self._counts.bases_from_leader > earlier_leader_bases
                     with self._lock:  # the leader may have changed meanwhile
@@ -194,18 +206,23 @@ class LeaderReceiver:
         raise BlockError(f"shard {shard}: cannot load a base snapshot while {why}")
 
     def is_caught_up(self) -> bool:
-        """Return whether all shards' latest model updates were read, or False if a leader is unreachable."""
+        """Return whether all shards' latest model updates were read.
+
+        The result is True during a pause, and otherwise False if a leader is unknown or unreachable.
+        """
         if self._paused:
             return True
         try:
-            return all(
-                followed.source.leader is not None
-                and followed.after is not None
-                and not followed.source.leader.read(followed.after, 0.0, self._selection)
-                for followed in self._shards
-            )
+            return all(self._has_read_newest(followed) for followed in self._shards)
         except PsError:
             return False
+
+    def _has_read_newest(self, followed: _FollowedShard) -> bool:
+        leader = followed.source.leader
+        if leader is None or followed.after is None:
+            return False
+        unread = leader.read(followed.after, _NO_WAIT_S, self._selection)
+        return not unread
 
     def status(self) -> ReceiverStatus:
         """Return the number of model updates received, and each shard's current error."""
@@ -229,6 +246,7 @@ class LeaderReceiver:
     def _follow(
         self, shard: int, leader: Leader | None, before: _FollowedShard | None
     ) -> _FollowedShard:
+        """Connect to a shard's leader and start its thread. `before` is the state under the previous leader, if any."""
         shards = self.routing_table.shard_count
         connection = None if leader is None else self._connect(leader, shards)
         source = FallbackSource(
@@ -247,8 +265,13 @@ class LeaderReceiver:
             followed.after = before.after
             followed.missed = before.missed
             followed.live_base = before.live_base
-        prefetcher.start(None if self._paused or followed.missed else followed.after)
+
+        # Without a cursor, the prefetcher stays idle until read() first takes blocks from it.
+        should_prefetch = not self._paused and not followed.missed
+        prefetcher.start(followed.after if should_prefetch else None)
         return followed
+
+    # The prefetchers get these two methods, because the callbacks may be set after they have started.
 
     def _notify_blocks(self) -> None:
         self._on_update()
@@ -264,7 +287,7 @@ class LeaderReceiver:
 
         merged: list[Block] = []
         try:
-            while blocks := leader.read(after, 0.0, self._selection):
+            while blocks := leader.read(after, _NO_WAIT_S, self._selection):
                 merged = [merge_blocks([*merged, *blocks])]
                 after = merged[0].cursor
         except (ShardUnavailableError, NotLeadingError):

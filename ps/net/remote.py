@@ -50,7 +50,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# The time without progress includes the reader's work on a piece, such as rebuilding a large index.
+# The transfer of a snapshot fails after this long without progress. That time includes the reader's work on a piece,
+# such as rebuilding a large index.
 _BASE_STALL_S = 120.0
 
 
@@ -106,8 +107,9 @@ class RemoteShard(ShardHandle):
         self._read: Any = streamed(connection.grpc_method_path(connection.READ))
         self._base: Any = streamed(connection.grpc_method_path(connection.BASE))
 
-        self._lock = threading.Lock()
-        # Pulls without dense variables have their own stream, so that they do not wait for pushes.
+        self._lock = threading.Lock()  # held to change `_streams` or `_closed`
+        # The stream "training" carries pushes, and the pulls with dense variables, which must follow them in order.
+        # Other pulls use the stream "rows", so that they do not wait for pushes.
         self._streams: dict[str, RequestStream] = {}
         self._closed = False
         self._is_buffering = False
@@ -117,9 +119,8 @@ class RemoteShard(ShardHandle):
     ) -> PendingRequest[PulledWeights]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.encode_pull_request(fids, dense=dense)
-        return self._send_request(
-            "training" if dense else "rows", request, messages.decode_pull_response
-        )
+        stream_name = "training" if dense else "rows"
+        return self._send_request(stream_name, request, messages.decode_pull_response)
 
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
         """Send gradients to the shard without waiting. The caller must limit the requests in flight.
@@ -130,6 +131,7 @@ class RemoteShard(ShardHandle):
         return self._send_request("training", request, messages.decode_push_response)
 
     def start_buffering(self) -> None:
+        """Hold back later pushes and pulls until flush() or a wait for a result, so that they share a round trip."""
         self._is_buffering = True
 
     def flush(self) -> None:
@@ -138,23 +140,24 @@ class RemoteShard(ShardHandle):
             stream.flush()
 
     def _send_request(
-        self, name: str, request: Packed, decode: Callable[[ArrayMessage], T]
+        self, stream_name: str, request: Packed, decode: Callable[[ArrayMessage], T]
     ) -> PendingRequest[T]:
+        """Queue a request on a stream, and send it unless buffering. A missing or ended stream is opened first."""
         with self._lock:
             if self._closed:
                 raise self._mark_down("the client's connection to the shard was closed")
-            stream = self._streams.get(name)
+            stream = self._streams.get(stream_name)
             if stream is None or stream.has_ended:
                 call = self._open(
                     messages.encode_open_request(self._target_shard), metadata=self._metadata
                 )
-                stream = self._streams[name] = RequestStream(
+                stream = self._streams[stream_name] = RequestStream(
                     call,
-                    self._connect,
-                    self._to_ps_error,
-                    self._mark_up,
-                    self._clock,
-                    self._deadline_s,
+                    connect=self._connect,
+                    error_of=self._to_ps_error,
+                    on_response=self._mark_up,
+                    clock=self._clock,
+                    deadline_s=self._deadline_s,
                 )
 
         pending = stream.add(detach_message(request), decode)
@@ -163,11 +166,13 @@ class RemoteShard(ShardHandle):
         return pending
 
     def _connect(self, opened: bytes) -> Channel:
+        """Open the TCP connection that the shard has offered in `opened`, its response to the call Open."""
         port, ticket = messages.decode_open_response(opened)
         host = host_of(self.address)
         try:
             with socket.create_connection((host, port), connection.CONNECT_MS / 1_000) as connected:
                 connected.sendall(ticket)
+                # The channel gets a duplicate, because the `with` statement closes this socket.
                 return Channel(connected.dup(), self._token, self._tls, host)
         except OSError as error:
             raise self._mark_down(
@@ -261,6 +266,7 @@ class RemoteShard(ShardHandle):
         self._mark_up()
 
     def _assemble_block(self, n_bytes: int, frames: Iterator[bytes]) -> Block:
+        """Read the frames that hold the next `n_bytes` bytes, and decode them as a block."""
         try:
             data = np.empty(n_bytes, dtype=np.uint8).data
         except (MemoryError, ValueError) as error:
@@ -307,5 +313,6 @@ class RemoteShard(ShardHandle):
         self.is_unavailable = False
 
     def _mark_down(self, why: str) -> ShardUnavailableError:
+        """Set `is_unavailable`, and return the error for the caller to raise."""
         self.is_unavailable = True
         return ShardUnavailableError(self._display_name, why)

@@ -32,10 +32,16 @@ class Selection:
     buckets: BucketRange = ALL_BUCKETS
 
     def select_from(self, block: Block) -> Block:
-        """Return the selected tables and rows of a model update. Raises ShapeError for a missing column."""
-        served = block.served or ServedLayers(
-            {name: delta.weights for name, delta in block.dense.items()}, block.lacks_layers
-        )
+        """Return the selected tables and rows of a model update. Raises ShapeError for a missing column.
+
+        The result has no admission filters, and its dense variables have no optimizer state.
+        """
+        # If large layers sync at their own pace, `served` has the weights for replicas. Otherwise `dense` has them.
+        served = block.served
+        if served is None:
+            dense_weights = {name: delta.weights for name, delta in block.dense.items()}
+            served = ServedLayers(dense_weights, is_behind=block.lacks_layers)
+
         return replace(
             block,
             tables={

@@ -32,8 +32,9 @@ logger = logging.getLogger(__name__)
 # Large enough to amortize per-message overhead, and small enough to overlap sending with encoding.
 _PIECE_BYTES = 2 << 20
 
-# How long a disconnected reader may occupy a thread, and the longest time that one read waits.
+# The longest single wait on the shard, and so the longest time that a disconnected client occupies a thread.
 _LONGEST_WAIT_S = 1.0
+# A read repeats such waits for at most this long, while its client stays connected.
 _LONGEST_READ_S = 20.0
 
 
@@ -48,7 +49,7 @@ class DataService:
         self._selections = SelectionCache()
 
     def handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handler to register with a gRPC server."""
+        """Return the handler to register with a gRPC server. Meet counts as "align" in role checks and messages."""
         unary = self._unary_handler
         streamed = self._streaming_handler
         return grpc.method_handlers_generic_handler(
@@ -113,7 +114,8 @@ class DataService:
             with closing(Channel(connected, self._token, self._tls)) as channel:
                 if context.add_callback(channel.interrupt):
                     self._serve_channel(channel, requested)
-                    # The end of the call must not overtake the rejection, so the client ends it.
+                    # A rejection was just sent. If the call ended now, the client might see that first, and report
+                    # the shard as unavailable. So this read blocks until the client closes the connection.
                     channel.read(memoryview(bytearray(1)))
         except OSError as error:
             context.abort(grpc.StatusCode.UNAVAILABLE, f"the training connection failed ({error})")
@@ -131,14 +133,18 @@ class DataService:
     def _handle_requests(
         self, requests: list[ArrayMessage], requested: TargetShard
     ) -> tuple[list[Packed], bool]:
-        """Return the responses in order, up to the first rejection, and whether there is no rejection."""
+        """Return the responses in order, and whether all requests were accepted.
+
+        If a request fails, its rejection is the last response, and the later requests are not run.
+        """
         data = self._data
         responses: list[Packed] = []
         for request in requests:
             call: Call = "pull" if is_pull(request) else "push"
             try:
-                # A pull changes nothing, so the check of the previous request suffices.
-                if call == "push" or not responses:
+                # A pull changes nothing, so the check of an earlier request in the same frame suffices.
+                is_first_request = not responses
+                if call == "push" or is_first_request:
                     self._check_target_shard(requested, call)
                 if call == "pull":
                     fids, dense = messages.decode_pull_request(request)
@@ -147,7 +153,8 @@ class DataService:
                     receipt = data.push(messages.decode_push_request(request))
                     responses.append(messages.encode_push_response(receipt))
             except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                return [*responses, messages.pack_error_response(_report_error(call, error))], False
+                rejection = messages.pack_error_response(_report_error(call, error))
+                return [*responses, rejection], False
         return responses, True
 
     def fence(self, request: bytes) -> bytes:
@@ -193,6 +200,7 @@ class DataService:
             yield from self._iter_pieces("read", block, selection)
 
     def base(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+        """Stream the selected part of a full snapshot, as a series of blocks."""
         del context
         try:
             requested, selection = messages.decode_base_request(request)

@@ -60,11 +60,14 @@ class StoredBlocks:
 
     def shard_count(self) -> int | None:
         """Return the newest checkpoint's shard count, or None if this model has none. Raises StoreError."""
-        newest = self._find_newest_manifest(())
+        newest = self._find_newest_manifest(damaged=())
         return None if newest is None else len(newest.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
-        """Return the next few checkpointed model updates after version `after`. Raises StoreError."""
+        """Return the next few checkpointed model updates after version `after`. Raises StoreError.
+
+        The result is [] if no intact checkpoint with `shards` shards continues from that version.
+        """
         damaged: set[str] = set()
         for _ in range(_MAX_ATTEMPTS):
             manifest = self._matching_manifest(shards, damaged)
@@ -88,16 +91,19 @@ class StoredBlocks:
         beyond: Cursor | None = None,
         damaged: Collection[str] = (),
     ) -> Iterator[Block] | None:
-        """Return the pieces of a shard in the newest checkpoint, or None if it is not newer than `beyond`.
+        """Return the pieces of a shard's snapshot in the newest checkpoint that avoids the `damaged` files.
 
-        At a damaged file, the pieces start again from other files if possible. Raises StoreError.
+        The result is None if there is no such checkpoint with `shards` shards, or if the shard's version in it is not
+        newer than `beyond`. If another file turns out to be damaged, the snapshot starts again from other files if
+        possible. A reader discards its rows at the first piece of each start (ps.block.pieces). Raises StoreError.
         """
         manifest = self._matching_manifest(shards, damaged)
         if manifest is None or len(damaged) >= _MAX_ATTEMPTS:
             return None
         chain = manifest.shards[shard]
-        # A shard at epoch 0 has saved no files.
-        if chain.cursor.epoch == 0 or (beyond is not None and not _is_newer(chain.cursor, beyond)):
+        has_no_files = chain.cursor.epoch == 0
+        is_too_old = beyond is not None and not _is_newer(chain.cursor, beyond)
+        if has_no_files or is_too_old:
             return None
 
         def iter_pieces() -> Iterator[Block]:
@@ -138,6 +144,8 @@ class StoredBlocks:
         return None if newest is None or newest.model != self._model else newest
 
     def _read_blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
+        """Read a limited number of a chain's blocks, starting at index `first`, for a reader at version `after`."""
+        # The version on which the next block must build. It is None at the start of a chain without a base snapshot.
         previous = chain.base if first == 0 else block_end_version(chain.blocks[first - 1])
         blocks: list[Block] = []
         for at in chain.blocks[first : first + _MOST_BLOCKS]:
@@ -151,7 +159,8 @@ class StoredBlocks:
                 )
 
             # The reader's version may lie inside the first block, which then continues from that version.
-            blocks.append(block if blocks else replace(block, after=after))
+            is_first_block = not blocks
+            blocks.append(replace(block, after=after) if is_first_block else block)
             previous = block.cursor
             if sum(map(payload_bytes, blocks)) >= _MOST_BYTES:
                 break
@@ -162,8 +171,9 @@ def _next_block_index(chain: ShardChain, after: Cursor) -> int | None:
     """Return the index of the checkpointed update that follows model version `after`, or None."""
     ends = list(map(block_end_version, chain.blocks))
     for number, end in enumerate(ends):
-        base = chain.base or Cursor(0, end.generation)
-        begin = ends[number - 1] if number else base
+        # A block begins where the previous one ends. Without a base snapshot, the first block begins at epoch 0.
+        chain_start = chain.base or Cursor(0, end.generation)
+        begin = ends[number - 1] if number > 0 else chain_start
         if after == begin:
             return number
 

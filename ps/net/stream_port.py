@@ -27,6 +27,9 @@ class StreamPort:
 
     A connection without a ticket gets no thread or buffer. It is closed after CONNECT_MS, or earlier if
     newer connections need its place.
+
+    Only the port's own thread uses the selector and `_ticket_deadlines`. It claims a ticket and delivers the connection
+    under `_lock`, so no connection arrives in a queue after expect_connection() has withdrawn its ticket.
     """
 
     def __init__(self, host: str, clock: Clock) -> None:
@@ -45,7 +48,10 @@ class StreamPort:
 
     @contextmanager
     def expect_connection(self) -> Iterator[tuple[bytes, SimpleQueue[socket.socket | None]]]:
-        """Yield a new ticket, and the queue in which its connection will arrive."""
+        """Yield a new ticket, and the queue in which its connection will arrive.
+
+        The caller may put None into the queue to end its own wait. A connection left in the queue is closed on exit.
+        """
         ticket = secrets.token_bytes(_TICKET_BYTES)
         arrivals = SimpleQueue[socket.socket | None]()
         self._expected_tickets[ticket] = arrivals
@@ -88,7 +94,8 @@ class StreamPort:
     def _close_ticketless_connections(self, now_s: float) -> None:
         """Close those that are overdue, and the oldest ones beyond a quarter of the connection limit."""
         for oldest, deadline_s in list(self._ticket_deadlines.items()):
-            if now_s < deadline_s and len(self._ticket_deadlines) <= max_connections() // 4:
+            is_overdue = now_s >= deadline_s
+            if not is_overdue and len(self._ticket_deadlines) <= max_connections() // 4:
                 break
             self._unregister_socket(oldest).close()
 
@@ -96,16 +103,16 @@ class StreamPort:
         try:
             connected, _ = listener.accept()
         except OSError as error:
-            # If the process has run out of files, the listener stays readable.
-            self._stopped.wait(
-                0 if isinstance(error, BlockingIOError | ConnectionError) else _POLL_S
-            )
+            # If the process has run out of files, the listener stays readable, so a pause prevents a busy loop.
+            has_client_left = isinstance(error, BlockingIOError | ConnectionError)
+            self._stopped.wait(0 if has_client_left else _POLL_S)
             return
         connected.settimeout(0)
         self._ticket_deadlines[connected] = self._clock.monotonic_s() + CONNECT_MS / 1_000
         self._selector.register(connected, selectors.EVENT_READ, bytearray())
 
     def _read_ticket(self, connected: socket.socket) -> None:
+        """Read more of a ticket. Once it is whole or the connection ends, hand the connection over or close it."""
         ticket = self._selector.get_key(connected).data
         received = b""
         with suppress(OSError):  # like the end of the connection

@@ -9,8 +9,10 @@ Pushes, pulls and their responses are array messages, which travel in frames (do
     frame    body bytes u64 | xxh3-64 of the body | array messages
     message  layout number u32 | description bytes u32 | description | numbers | dimensions | arrays
 
-A layout is a message's kind, its labels, and the names and ranks of its arrays. Only the first message with a
-layout on a connection has the msgpack description. All parts are little-endian and aligned to 8 bytes.
+An array message has a kind, string labels, numbers, and groups of named arrays. For example, a push has a label for
+each of its partitions, and its group of gradients has an array for each table. A message's *layout* is its kind, its
+labels, and the group, name and rank of each array. Only the first message with a layout on a connection has the msgpack
+description, and later ones have 0 description bytes. All parts are little-endian and aligned to 8 bytes.
 """
 
 from __future__ import annotations
@@ -38,10 +40,10 @@ if TYPE_CHECKING:
 MAGIC = b"TN"
 VERSION = 1
 
-_PRELUDE = struct.Struct("<2sBBIQ")
+_PRELUDE = struct.Struct("<2sBBIQ")  # magic, version, kind, head bytes, zero
 _CHECKSUM = struct.Struct("<Q")
-FRAME = struct.Struct("<QQ")
-_LAYOUT = struct.Struct("<II")
+FRAME = struct.Struct("<QQ")  # body bytes, checksum
+_LAYOUT = struct.Struct("<II")  # layout number, description bytes
 # The layouts that each end of a connection remembers. A sender that needs more reuses their numbers.
 _MOST_LAYOUTS = 64
 _MAX_RANK = 32
@@ -88,7 +90,11 @@ class _ArrayGroup(NamedTuple):
 
 
 class _MessageFormat(NamedTuple):
-    """The struct format of a kind's numbers, the further numbers for each label, and its groups of arrays."""
+    """The contents of one kind of array message.
+
+    numbers: The struct format of the numbers that every such message has. Each number takes 8 bytes.
+    per_label: The struct format of the numbers that follow those, once for each label.
+    """
 
     numbers: str
     per_label: str = ""
@@ -104,11 +110,14 @@ _DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
 
 # The encoders in ps.net.messages name the numbers of each kind.
 _FORMATS: dict[int, _MessageFormat] = {
-    MessageKind.PULL: _MessageFormat("2q", "", (_FIDS,)),
+    MessageKind.PULL: _MessageFormat("2q", groups=(_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd4q", "2q", (_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)
+        "6qd4q",
+        per_label="2q",  # the first and the end offset in a partition
+        # The last two groups are the updates of state tables.
+        groups=(_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS),
     ),
-    MessageKind.PULLED: _MessageFormat("q", "", (_ROWS, _DENSE)),
+    MessageKind.PULLED: _MessageFormat("q", groups=(_ROWS, _DENSE)),
     MessageKind.RECEIPT: _MessageFormat("4q"),
     MessageKind.REJECTION: _MessageFormat(""),
 }
@@ -142,7 +151,8 @@ def pack_message(
     for group, arrays in enumerate(groups):
         for name, array in arrays.items():
             title, dtype, rank = form.groups[group]
-            if array.dtype != dtype or rank not in (None, array.ndim):
+            has_valid_rank = rank is None or rank == array.ndim
+            if array.dtype != dtype or not has_valid_rank:
                 raise ShapeError(
                     f"{title} {name!r}: got {array.dtype.name}{list(array.shape)}, expected "
                     f"{dtype.name}{'' if rank is None else f' of rank {rank}'}"
@@ -151,10 +161,9 @@ def pack_message(
             header_values += array.shape
             parts += np.ascontiguousarray(array), _PADDING[array.nbytes % 8]
 
+    dimension_count = len(header_values) - len(numbers)
     try:
-        parts[0] = _header_struct(kind, len(labels), len(header_values) - len(numbers)).pack(
-            *header_values
-        )
+        parts[0] = _header_struct(kind, len(labels), dimension_count).pack(*header_values)
     except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
     return (kind, labels, tuple(array_entries)), parts
@@ -162,13 +171,16 @@ def pack_message(
 
 @lru_cache(1_024)
 def _header_struct(kind: int, labels: int, dimensions: int) -> struct.Struct:
-    return struct.Struct(
-        f"<{_FORMATS[kind].numbers}{_FORMATS[kind].per_label * labels}{dimensions}Q"
-    )
+    """Return the struct of a message's numbers and array shapes, given its counts of labels and of dimensions."""
+    form = _FORMATS[kind]
+    return struct.Struct(f"<{form.numbers}{form.per_label * labels}{dimensions}Q")
 
 
 def _join_small(buffers: list[Any]) -> list[Any]:
-    """Join each run of small buffers into a new bytearray, and keep the large arrays between them."""
+    """Join each run of small buffers into a new bytearray, and keep the large arrays between them as views of bytes.
+
+    The result alternates between the two, and begins and ends with a bytearray, which may be empty.
+    """
     pieces: list[Any] = []
     begin = 0
     for position, buffer in enumerate(buffers):
@@ -188,13 +200,17 @@ def detach_message(message: Packed) -> Packed:
 
 
 def frame_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> list[Any]:
-    """Return a frame's buffers, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
+    """Return the buffers of a frame with these messages. Raises ShapeError.
+
+    sent: The number of each layout that the receiver knows. This function adds the frame's new layouts. It is safe to
+        clear, because the receiver replaces a layout whenever its number arrives with a description.
+    """
     # The frame's size and checksum are written into this space at the end.
     parts = [bytes(FRAME.size)]
     for description, buffers in messages:
         number = sent.get(description)
         if number is not None:
-            parts.append(_LAYOUT.pack(number, 0))
+            parts.append(_LAYOUT.pack(number, 0))  # a known layout needs no description
         else:
             packed = _pack_head(MessageKind(description[0]), description)
             if len(sent) == _MOST_LAYOUTS:
@@ -265,6 +281,7 @@ class MessageLayout:
     """A validated description of array messages, which decodes them without further checks in Python."""
 
     def __init__(self, description: object) -> None:
+        """Validate a Description that msgpack has decoded. Raises CorruptFileError."""
         fields = FieldReader("message", description, "layout", 3)
         self._kind = fields.read_int()
         labels = fields.read_nested("labels")
@@ -276,33 +293,35 @@ class MessageLayout:
         self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
 
         # The header has the kind's 8-byte numbers, and then the dimensions of all arrays.
-        self._number_count = _header_struct(self._kind, labels.length, 0).size // 8
+        numbers_bytes = _header_struct(self._kind, labels.length, dimensions=0).size
+        self._number_count = numbers_bytes // 8
         # Each array's group, name and dtype, and the part of the header that holds its shape.
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
-        end = self._number_count
+        header_length = self._number_count
         for entry in fields.read_entries("arrays", 3):
             group = entry.read_int(most=len(form.groups) - 1)
             name = entry.read_str()
-            _, dtype, rank = form.groups[group]
-            begin = end
-            # This field is the array's rank, which must equal that of its group, if the group has one.
-            end += entry.read_int(least=rank or 0, most=rank or _MAX_RANK)
-            self._arrays.append((group, name, dtype, slice(begin, end)))
+            _, dtype, group_rank = form.groups[group]
+            # An array must have the rank of its group, if the group has one.
+            rank = entry.read_int(least=group_rank or 0, most=group_rank or _MAX_RANK)
+            self._arrays.append((group, name, dtype, slice(header_length, header_length + rank)))
+            header_length += rank
 
         distinct_arrays = {(group, name) for group, name, _, _ in self._arrays}
         if len(distinct_arrays) < len(self._arrays):
             raise fields.corruption_error("lists an array twice")
-        self._head = _header_struct(self._kind, labels.length, end - self._number_count)
+        dimension_count = header_length - self._number_count
+        self._head = _header_struct(self._kind, labels.length, dimension_count)
 
     def read(self, body: memoryview, offset: int) -> tuple[ArrayMessage, int]:
         """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""
-        head = self._head.unpack_from(body, offset)
+        header = self._head.unpack_from(body, offset)
         offset += self._head.size
         groups = [*map(dict.copy, self._groups)]
-        for group, name, dtype, shape in self._arrays:
-            groups[group][name] = array = np.ndarray(head[shape], dtype, body, offset)
+        for group, name, dtype, shape_slice in self._arrays:
+            groups[group][name] = array = np.ndarray(header[shape_slice], dtype, body, offset)
             offset += (array.nbytes + 7) & -8  # padded_size(), inlined for speed
-        return ArrayMessage(self._kind, self._labels, head[: self._number_count], groups), offset
+        return ArrayMessage(self._kind, self._labels, header[: self._number_count], groups), offset
 
 
 def encode_message(kind: MessageKind, head: Sequence[object]) -> bytes:
@@ -328,12 +347,13 @@ class Message:
             raise CorruptMessageError(
                 f"corrupt message: it has {len(view)} bytes, but declares {declared_bytes}"
             )
-        _verify_checksum(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
+        [checksum] = _CHECKSUM.unpack(view[-_CHECKSUM.size :])
+        _verify_checksum(view[: -_CHECKSUM.size], checksum)
 
         if kind not in expected:
-            names = " or ".join(kind.name.lower() for kind in expected)
+            names = " or ".join(allowed.name.lower() for allowed in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
-        self.kind = expected[expected.index(kind)]
+        self.kind = expected[expected.index(kind)]  # the MessageKind that equals this integer
         self._head = _unpack_head(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
 
     @contextmanager
