@@ -85,6 +85,7 @@ class AdaGrad(_AdaGradBase):
     is_elementwise: ClassVar[bool] = True
 
     def evidence(self, state: F32) -> F32:
+        """Return the sum of squared gradients of each row's first weight, without the accumulator's initial value."""
         evidence: F32 = np.maximum(state[:, 0] - np.float32(self.initial_accumulator), 0)
         return evidence
 
@@ -131,16 +132,18 @@ class Adam(Optimizer):
 
         The rate and beta2 follow the square root scaling rule (Malladi et al. 2022, arXiv 2205.10287).
         """
-        # The last two values give the bias corrections, as beta^t = exp(t log(beta)). The count t advances by `share`,
+        scaled_beta2 = self.beta2**share
+        # The logarithms give the bias corrections, as beta^t = exp(t log(beta)). The count t advances by `share`,
         # but beta1 applies in full at each step, so its logarithm is divided by `share`.
-        beta2 = self.beta2**share
+        log_beta1 = math.log(self.beta1) / share if self.beta1 > 0.0 else -math.inf
+        log_beta2 = math.log(self.beta2) if self.beta2 > 0.0 else -math.inf
         return pad_hyperparameters(
             self.learning_rate * math.sqrt(share),
             self.beta1,
-            beta2,
+            scaled_beta2,
             self.epsilon,
             1.0 - self.beta1,
-            1.0 - beta2,
-            math.log(self.beta1) / share if self.beta1 > 0.0 else -math.inf,
-            math.log(self.beta2) if self.beta2 > 0.0 else -math.inf,
+            1.0 - scaled_beta2,
+            log_beta1,
+            log_beta2,
         )

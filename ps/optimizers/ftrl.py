@@ -53,8 +53,8 @@ class FtrlProximal(Optimizer):
         return state[:, self.evidence_column(state.shape[1])].copy()
 
     def evidence_column(self, state_width: int) -> int:
-        # The state is all z and then all n, so the first n is in the middle. A replica has only that column, and gets
-        # 0.
+        # The state is all z and then all n, so the first n is in the middle. A replica has only that column, so its
+        # state width of 1 gives the index 0.
         return state_width // 2
 
     def with_learning_rate(self, learning_rate: float) -> Self:

@@ -36,7 +36,8 @@ def initial_state(optimizer: Optimizer, weights: F32, *, are_trained: bool = Fal
     )
     state: F32 = np.tile(words[width:], (len(weights), 1))
 
-    # FTRL's state starts with z. Before any gradient, w = -(z - l1 sign(z)) / (beta / alpha + l2), so solve for z.
+    # FTRL's state starts with z. Before any gradient, w = -(z - l1 sign(z)) / (beta / alpha + l2), and z has the sign
+    # of -w. So z = -w beta / alpha - (l2 w + l1 sign(w)), where the last term offsets the penalties.
     if isinstance(optimizer, FtrlProximal):
         state[:, :width] = weights * -np.float32(optimizer.beta / optimizer.alpha)
         if are_trained:

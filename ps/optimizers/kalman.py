@@ -17,12 +17,15 @@ from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, pad_h
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
-# Extra dense variables for per-example training. BASE_RATE is the observed positive rate, if the model starts
-# from it. GAINS has one row that belongs to no feature, and then each feature's gain minus one and the mean
-# square of the gain's updates. LINEAR has the bias and the weights of the numeric inputs.
+# The names of the dense variables for per-example training.
+# This one holds the bias and the weights of the numeric inputs.
 LINEAR = "linear"
+# This one holds the observed positive rate, if the model starts from it.
 BASE_RATE = "base_rate"
+# A gain is a factor of one feature's step size. The first row belongs to no feature. Each later row holds a feature's
+# gain minus one, and the mean square of the gain's updates.
 GAINS = "gains"
+
 _LARGEST_FIELDS = 65_536
 _SMALLEST_VARIANCE = np.float32(1e-12)
 
@@ -93,16 +96,18 @@ class Kalman(Optimizer):
             )
 
     def state_width(self, width: int) -> int:
+        # The first weight has a variance and a trace. Any further weights share one more variance.
         return 2 if width == 1 else 3
 
     def hyperparameters(self) -> F32:
         """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.kalman."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
+        redundancy_factor = max(1.0, 1.0 + self.redundancy * (self.fields - 2))
         return pad_hyperparameters(
             self.variance / self.fields,  # the prior variance of one linear weight
             self.interaction / pairs,  # the prior variance of one pair's dot product
             self.forgetting / self.fields,
-            max(1.0, 1.0 + self.redundancy * (self.fields - 2)),
+            redundancy_factor,
             self.gain_rate,
             self.fields,
             self.variance_floor,

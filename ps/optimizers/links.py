@@ -30,7 +30,8 @@ class LinkLoss:
     def __init__(self, link: Link, labels: F32, weights: F32) -> None:
         """Scale the weights to sum to the effective sample size, so that their unit does not matter.
 
-        A negative weight marks a sampled example, and is minus the number of examples that it stands for.
+        A worker can send just a sample of its examples. A negative weight marks such a *sampled* example, and is minus
+        the number of examples that it stands for. For example, the weights [5, 5, -4] become [1, 1, 4], with `count` 6.
         """
         self._link = link
         self._labels = labels.astype(np.float64)
@@ -43,7 +44,8 @@ class LinkLoss:
         is_sampled = weights < 0
         if is_sampled.any():
             # Sampled weights are already counts of examples, so they only lose their sign.
-            self.weights *= np.where(is_sampled, -1, _effective_scale(self.weights[~is_sampled]))
+            unsampled_scale = _effective_scale(self.weights[~is_sampled])
+            self.weights *= np.where(is_sampled, -1, unsampled_scale)
             self.count = float(np.where(is_sampled, self.weights, 1).sum())
             self._loss_scale = _effective_scale(self.weights)
         else:
@@ -79,7 +81,7 @@ class LinkLoss:
         # The curvature is the variance of a label with the mean p: 1 (normal), p (Poisson) or p (1 - p) (binary).
         curvatures = np.ones_like(predictions)
         if self._link != "identity":
-            curvatures = predictions * (1 if self._link == "log" else 1 - predictions)
+            curvatures = predictions if self._link == "log" else predictions * (1 - predictions)
             curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
 
         # The dispersion is the ratio of the observed squared errors to those variances.

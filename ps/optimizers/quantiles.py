@@ -28,11 +28,15 @@ if TYPE_CHECKING:
 SCORES: F32 = np.array(
     [-2.4, -2, -1.6, -1.2, -0.9, -0.6, -0.3, 0, 0.3, 0.6, 0.9, 1.2, 1.6, 2, 2.4], np.float32
 )
+# A column's row of the variable holds its count of values, and then its quantiles.
 ROW_WIDTH = 1 + len(SCORES)
+# The share of the values below each quantile.
 _SHARES = np.array([NormalDist().cdf(float(score)) for score in SCORES])
+# A larger batch contributes only this many of its examples.
 _SAMPLE_ROWS = 256
 _ALL_ROWS = np.arange(_SAMPLE_ROWS)
-# Golden-ratio sample positions, which are evenly spread and do not alias with periodic data.
+# The positions of those examples, as fractions of the batch. Golden-ratio steps spread them evenly, and do not alias
+# with periodic data.
 _PLACES = np.sort((_ALL_ROWS + 0.5) * (math.sqrt(5) - 1) / 2 % 1)
 
 
@@ -51,6 +55,7 @@ class QuantileSketch(SampleMerger):
     name: ClassVar[str] = "quantile_sketch"
 
     def state_width(self, width: int) -> int:
+        # Each ROW_WIDTH weights have one sketch, and SKETCH_WIDTH is a multiple of ROW_WIDTH.
         return width * (SKETCH_WIDTH // ROW_WIDTH)
 
     def hyperparameters(self) -> F32:
@@ -69,7 +74,9 @@ class QuantileSketch(SampleMerger):
             )
 
     def merge(self, quantiles: F32, state: F32, samples: F32) -> None:
-        scratch = np.empty((2, 2 * (POINTS + BUFFERED + samples.shape[1])))
+        # The kernel needs two lists of (value, weight) pairs, each for a full sketch, its buffer and the sample.
+        most_points = POINTS + BUFFERED + samples.shape[1]
+        scratch = np.empty((2, 2 * most_points))
         sketches = state.reshape(-1, SKETCH_WIDTH)
         merge_samples(samples, quantiles, sketches, _SHARES, self.horizon, scratch)
 
@@ -89,7 +96,10 @@ def sample_columns(values: F32, columns: I64) -> F32:
 
 
 def fill_missing_quantiles(known: F32, samples: F32) -> F32:
-    """Return running quantiles in which the columns without any have those of the samples."""
+    """Return the variable `known`, with quantiles estimated from `samples` for the columns that have none yet.
+
+    samples: The result of sample_columns(). In both arrays, row 1 + i belongs to column i. Neither is changed.
+    """
     counts = known[:, 0]
     if counts[1:].all():
         return known
@@ -102,9 +112,8 @@ def fill_missing_quantiles(known: F32, samples: F32) -> F32:
 
     is_new[0] = True  # merge() needs the first row, which holds the samples' weight
     estimated = np.zeros((np.count_nonzero(is_new), ROW_WIDTH), np.float32)
-    QuantileSketch().merge(
-        estimated, np.zeros(len(estimated) * SKETCH_WIDTH, np.float32), samples[is_new]
-    )
+    empty_sketches = np.zeros(len(estimated) * SKETCH_WIDTH, np.float32)
+    QuantileSketch().merge(estimated, empty_sketches, samples[is_new])
     known = known.copy()
     known[is_new] = estimated
     return known

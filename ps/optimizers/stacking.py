@@ -4,20 +4,28 @@ The regression is an extended Kalman filter with a full covariance, in informati
 and co-moments of its terms, and solves a ridge regression after each step. Besides linear terms, it has decision
 stumps (x > threshold), which are chosen by boosting on the latest examples.
 
-Each step's examples test the regression before they train it (docs/design/optimizers.md#bounds).
+Examples collect in a buffer of BUFFERED, which is filled again and again. A *step* is a run of them that is fitted
+together. Each step's examples test the regression before they train it (docs/design/optimizers.md#bounds).
 
-For an example with the centered terms x, the error e and the curvature h at the correction c, the target is e + h c.
-The state holds these decayed sums over the examples:
+The *correction* is the regression's output, which is added to the logit. For an example with the centered terms x, the
+error e and the curvature h at the correction c, the target is e + h c. The state holds these decayed sums over the
+examples:
 
     mass = sum(h)         target = sum(e + h c)
     moments = sum(h x x^T)         target_moments = sum((e + h c) x)
 
 Then weights = (moments + diag(prior precisions))^-1 target_moments, and intercept = target / (mass + its prior).
 
-The *correction* is the regression's output, which is added to the logit. The variable has the rows INTERCEPT and LOGIT,
-one row per input from INPUTS onward, and one row per stump. Its columns are WEIGHT, MEAN and, for a stump, the row of
-its INPUT (0 if the stump is unused) and its THRESHOLD. The sums are indexed by *term*: the logit, the linear inputs,
-and then the stumps. With 3 inputs, linear=(2,) and 1 stump, the terms 0, 1 and 2 have the rows 1, 4 and 5.
+The variable has four columns. The cells in parentheses belong to no term, so they hold other values:
+
+    row               WEIGHT      MEAN        INPUT                      THRESHOLD
+    INTERCEPT         intercept   (_OFFSET)   (_FAILURES)                (_NOISE)
+    LOGIT             weight      mean        (_DEFICIT)                 (INFLUENCE)
+    INPUTS + i        weight      mean                                   (_AGE)
+    then each stump   weight      mean        input's row, 0 if unused   threshold
+
+The sums are indexed by *term*: the logit, the linear inputs, and then the stumps. With 3 inputs, linear=(2,) and 1
+stump, the terms 0, 1 and 2 have the rows 1, 4 and 5.
 """
 
 from __future__ import annotations
@@ -61,11 +69,13 @@ _IMPORTANCE = 0
 _LABEL = 1
 _LOGIT = 1 + LOGIT
 
-# The state starts with the number of buffered examples, the number of full buffers so far, and the sums of
-# curvatures and of weighted targets. The co-moments with the target, those of the terms, and the buffer follow.
+# The state is flat, and starts with _HEAD scalars: the number of buffered examples, the number of full buffers so far,
+# `mass` and `target`. With n terms, `target_moments` [n], `moments` [n, n] and the buffer [sample rows, BUFFERED]
+# follow.
 _FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
 BUFFERED = 2_048
-# The examples per step, by the number of full buffers. Later steps change little, so they can be rare.
+# The examples per step, by the number of full buffers. Later steps change little, so they can be rare. Every step size
+# divides BUFFERED, so no step spans two buffers.
 _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
 # With `is_eager`, the first of those steps is split, so that a small table is fitted too.
 FIRST_STEP = 64
@@ -91,7 +101,7 @@ _COUNT_PRIOR_FACTOR = 2.0
 # Fewer linear terms than this share the same total prior variance, so each may be larger.
 _MANY_TERMS = 64
 
-# These (row, column) cells of the variable belong to no term, so they hold other values.
+# The (row, column) cells of the variable that belong to no term.
 # The running variance of a numeric label's errors, with which its priors grow.
 _NOISE = (INTERCEPT, THRESHOLD)
 # The share of the fitted weights that is stored and applied. It is 0 in the variables of earlier releases.
@@ -109,9 +119,11 @@ _AGE = THRESHOLD
 _LEAST_NOISE = 0.01
 # A smaller sum of curvatures is too close to 0 to divide by.
 _LEAST_MASS = 1e-6
-# A sample keeps at least _UNSAMPLED divided by the age, and at least _LEAST_SHARE, of a batch's examples.
+# Once the inputs are older than _UNSAMPLED examples, a worker can send just a sample of each batch. The sample keeps
+# at least the share _UNSAMPLED / age, and this bound stops falling at _LEAST_SHARE, which it reaches at _MATURE_AGE.
 _UNSAMPLED = 8 * BUFFERED
 _LEAST_SHARE = 1 / 16
+_MATURE_AGE = _UNSAMPLED / _LEAST_SHARE
 # A loss of up to this many nats, which is odds of 20 to 1, may be due to chance.
 _CHANCE_LOSS = math.log(20)
 # The deficit covers about the last five steps.
@@ -131,7 +143,7 @@ _BINS = 32
 _LEAST_SIDE = 40
 _PENALTY = 5.0
 _SHRINKAGE = 0.5
-# The bins are quantiles of every few examples.
+# The bins' thresholds are the quantiles of every _THINNING-th example.
 _THINNING = 2
 
 
@@ -164,7 +176,7 @@ class StackedRegression(SampleMerger):
 
     def state_width(self, width: int) -> int:  # noqa: ARG002
         terms = 1 + len(self.linear) + self.stumps
-        return _HEAD + terms * (1 + terms) + (1 + INPUTS + self.inputs) * BUFFERED
+        return _HEAD + terms + terms * terms + _buffer_size(self.inputs)
 
     def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 1 + INPUTS + self.inputs
@@ -187,13 +199,14 @@ class StackedRegression(SampleMerger):
     def _fit_step(self, weights: F32, state: F32, buffer: F32, end: int, step: int) -> None:
         """Fit the `step` buffered examples before `end`, and renew the stumps if the buffer is full."""
         fit = _RegressionFit(self, weights, state)
-        # The store of an earlier release may have buffered several first steps.
+        # The first fit takes the whole buffer, because the store of an earlier release may hold several unfitted steps.
         is_first_fit = step <= FIRST_STEP and not state[_MASS]
         begin = 0 if is_first_fit else end - step
         # An odd stride that samples about _STEPS[0] curvatures of the step.
         stride = (step // _STEPS[0]) | 1
 
-        # The stored weights are scaled by the influence. Fit the full weights, and scale them again at the end.
+        # The stored weights are scaled by the influence. Fit the full weights, and scale them again at the end, by the
+        # influence that add() leaves: 1, unless its test lowers it.
         weights[:, WEIGHT] /= weights[INFLUENCE] or 1
         weights[INFLUENCE] = 1
         fit.add(buffer, begin, end, stride)
@@ -203,10 +216,11 @@ class StackedRegression(SampleMerger):
             # A negative importance is minus the number of examples that a sampled one stands for.
             fit.ages += np.where(buffer[_IMPORTANCE] < 0, -buffer[_IMPORTANCE], 1).sum()
             rounds = int(state[_ROUNDS])
-            # The count cycles, because float32 cannot count forever.
+            # The count cycles from _RENEWAL to 2 * _RENEWAL - 1, because float32 cannot count forever.
             state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
             has_unused_stumps = rounds * _STUMPS_PER_ROUND < self.stumps
-            if has_unused_stumps or (rounds + 1) % _RENEWAL == 0:
+            is_renewal_due = (rounds + 1) % _RENEWAL == 0
+            if has_unused_stumps or is_renewal_due:
                 fit.replace_weak_stumps(buffer)
         weights[:, WEIGHT] *= weights[INFLUENCE]
 
@@ -222,30 +236,32 @@ class StackedRegression(SampleMerger):
         sources: The stored index of each of this regression's inputs, or None for a new one.
         """
         # This maps each stored row that is kept to its new row.
-        rows = {INTERCEPT: INTERCEPT, LOGIT: LOGIT}
-        rows |= {INPUTS + old: INPUTS + new for new, old in enumerate(sources) if old is not None}
+        new_rows = {INTERCEPT: INTERCEPT, LOGIT: LOGIT}
+        for new_input, stored_input in enumerate(sources):
+            if stored_input is not None:
+                new_rows[INPUTS + stored_input] = INPUTS + new_input
 
         adopted = np.zeros(self.shape, np.float32)
-        adopted[[*rows.values()]] = weights[[*rows]]
+        adopted[list(new_rows.values())] = weights[list(new_rows)]
         without_term = [INPUTS + at for at in range(self.inputs) if at not in self.linear]
         adopted[without_term, WEIGHT] = 0
 
         # Keep the strongest stumps whose inputs remain, and point them at the new rows of those inputs.
-        stumps = range(INPUTS + inputs, len(weights))
-        usable = [row for row in stumps if int(weights[row, INPUT]) - INPUTS in sources]
+        stump_rows = range(INPUTS + inputs, len(weights))
+        usable = [row for row in stump_rows if (int(weights[row, INPUT]) - INPUTS) in sources]
         usable.sort(key=lambda row: -abs(weights[row, WEIGHT]))
-        for new, old in enumerate(usable[: self.stumps], INPUTS + self.inputs):
-            adopted[new] = weights[old]
-            adopted[new, INPUT] = rows[int(weights[old, INPUT])]
-            rows[old] = new
+        for new_row, stored_row in enumerate(usable[: self.stumps], start=INPUTS + self.inputs):
+            adopted[new_row] = weights[stored_row]
+            adopted[new_row, INPUT] = new_rows[int(weights[stored_row, INPUT])]
+            new_rows[stored_row] = new_row
 
-        adopted_state = np.zeros(self.state_width(0), np.float32)
+        adopted_state = np.zeros(self.state_width(adopted.size), np.float32)
         stored = self._stored_fit(weights, state, inputs)
         if stored is None:
             return adopted, adopted_state
 
         fit = _RegressionFit(self, adopted, adopted_state)
-        fit.copy_state(stored, rows)
+        fit.copy_state(stored, new_rows)
 
         # Inputs are strongly correlated, so the remaining terms must take over from those that are lost.
         has_lost_terms = np.count_nonzero(adopted[:, WEIGHT]) < np.count_nonzero(weights[:, WEIGHT])
@@ -260,36 +276,48 @@ class StackedRegression(SampleMerger):
         """Return a view of a stored regression, or None if its sums are missing or do not match its weights.
 
         A checkpoint does not list the linear inputs. However, the terms that have sums belong, in order, to the
-        inputs that have weights.
+        inputs that have weights. For example, if the first and third of three linear terms have nonzero sums, and the
+        inputs 1 and 4 have nonzero weights, then `linear` is (1, unknown, 4).
         """
-        sums = len(state) - _HEAD - (1 + INPUTS + inputs) * BUFFERED
-        if sums <= 0:
+        sum_count = len(state) - _HEAD - _buffer_size(inputs)
+        if sum_count <= 0:
             return None
 
-        terms = math.isqrt(sums)  # n terms have n * (n + 1) sums
+        terms = math.isqrt(sum_count)  # n terms have n * (n + 1) sums
         stumps = len(weights) - INPUTS - inputs
         # The first row holds the target moments. The columns between the logit and the stumps are the linear inputs.
-        moments = state[_HEAD : _HEAD + sums].reshape(1 + terms, terms)
+        moments = state[_HEAD : _HEAD + sum_count].reshape(1 + terms, terms)
         has_sums = moments[:, 1 : terms - stumps].any(axis=0)
-        weighted = np.flatnonzero(weights[INPUTS : INPUTS + inputs, WEIGHT])
-        if len(weighted) != np.count_nonzero(has_sums):
+        inputs_with_weight = np.flatnonzero(weights[INPUTS : INPUTS + inputs, WEIGHT])
+        if len(inputs_with_weight) != np.count_nonzero(has_sums):
             return None
 
         # The other terms have nothing to copy, so they get an index that no row has.
-        linear = np.full(terms - stumps - 1, len(weights))
-        linear[has_sums] = weighted
+        unknown_input = len(weights)
+        linear_count = terms - stumps - 1  # one term is the logit
+        linear = np.full(linear_count, unknown_input)
+        linear[has_sums] = inputs_with_weight
         spec = replace(self, inputs=inputs, linear=tuple(linear.tolist()), stumps=stumps, slopes=())
         return _RegressionFit(spec, weights, state)
 
 
+def _buffer_size(inputs: int) -> int:
+    """Return the floats of the buffer. An example has an importance, a label, a logit and its inputs."""
+    return (1 + INPUTS + inputs) * BUFFERED
+
+
 def examples_until_update(state: F32, link: Link) -> int:
-    """Return a number of further examples before which a regression with this state does not change."""
+    """Return a lower bound on the number of examples that a regression with this state needs for its next fit."""
     step = min(_examples_per_step(state, link, is_eager=True), _STEPS[0])
     return step - int(state[_FILLED]) % step
 
 
 def _examples_per_step(state: F32, link: Link, *, is_eager: bool) -> int:
-    """Return the number of examples in the current step."""
+    """Return the number of examples in the current step.
+
+    An eager regression splits its first 256 examples into steps of 64. With numeric labels, it splits the first 64
+    again, into a step of 8 and then steps of 4.
+    """
     if is_eager and not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
         if link == "logit" or state[_FILLED] >= FIRST_STEP:
             return FIRST_STEP
@@ -303,6 +331,7 @@ def pack_examples(values: F32, columns: I64, logits: F32, labels: F32, weights: 
     The weights of a sample are negative, as LinkLoss describes.
     """
     samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)
+    # write_samples() puts a row of its own before the inputs, which the logits then replace.
     write_samples(np.ascontiguousarray(values), np.arange(len(values)), columns, samples[_LOGIT:])
     samples[_LABEL] = labels
     samples[_IMPORTANCE] = 1 if weights is None else weights
@@ -317,7 +346,7 @@ def bound_logits(logits: F32) -> F32:
 
 def least_sample_share(terms: F32, inputs: int) -> float:
     """Return the smallest share of the examples that a regression with this variable should fit at its age."""
-    age = float(terms[INPUTS : INPUTS + inputs, _AGE].min(initial=_UNSAMPLED / _LEAST_SHARE))
+    age = float(terms[INPUTS : INPUTS + inputs, _AGE].min(initial=_MATURE_AGE))
     return _UNSAMPLED / max(age, _UNSAMPLED)
 
 
@@ -341,27 +370,33 @@ class _RegressionFit:
         self.ages = weights[INPUTS : INPUTS + spec.inputs, _AGE]
         self._stumps = weights[INPUTS + spec.inputs :]
 
-        # `_linear` and `_rows` hold the variable's row of each term. `_slopes` holds indexes of terms.
+        # `_rows` holds the variable's row of each term, and `_linear` those of the terms before the stumps.
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
+        # These are the terms that get _SLOPE_PRIOR: the logit, which is term 0, and the standardized numbers.
         self._slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
 
         n = len(self._rows)
         self._target_moments = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
-        self._buffer = state[-(1 + INPUTS + spec.inputs) * BUFFERED :].reshape(-1, BUFFERED)
+        self._buffer = state[-_buffer_size(spec.inputs) :].reshape(-1, BUFFERED)
 
     def copy_state(self, other: _RegressionFit, rows: Mapping[int, int]) -> None:
         """Copy the sums and buffered examples of another regression. `rows` maps its rows to those of this one."""
         # Term old[i] of the other regression becomes term new[i] of this one.
-        own_terms = {row: term for term, row in enumerate(self._rows.tolist())}
-        old = [term for term, row in enumerate(other._rows.tolist()) if rows.get(row) in own_terms]
-        new = [own_terms[rows[row]] for row in other._rows[old].tolist()]
+        term_of_row = {row: term for term, row in enumerate(self._rows.tolist())}
+        old = []
+        new = []
+        for other_term, other_row in enumerate(other._rows.tolist()):
+            if other_row in rows and rows[other_row] in term_of_row:
+                old.append(other_term)
+                new.append(term_of_row[rows[other_row]])
 
         self._state[:_HEAD] = other._state[:_HEAD]
         self._target_moments[new] = other._target_moments[old]
         self._moments[np.ix_(new, new)] = other._moments[np.ix_(old, old)]
 
+        # Row 1 + i of a buffer belongs to row i of its variable, so the labels move with INTERCEPT.
         self._buffer[:] = MISSING
         self._buffer[_IMPORTANCE] = other._buffer[_IMPORTANCE]
         for row, values in enumerate(other._buffer[1:]):
@@ -384,7 +419,8 @@ class _RegressionFit:
     def _test(self, loss: LinkLoss, logits: F32, corrections: F32) -> tuple[float, F32]:
         """Compare the corrections of new examples with no correction, and set the regression's influence.
 
-        Returns the share of the old evidence to keep, and the corrections at which to linearize the loss.
+        Returns the share of the old sums to keep, and the corrections at which to linearize the loss. These are 1 and
+        `corrections`, unless a constant baseline beats the corrections by more than chance explains.
         """
         noise = self._noise_variance
         variable = self._variable
@@ -413,9 +449,11 @@ class _RegressionFit:
 
         if corrected_loss <= baseline_loss + _CHANCE_LOSS:
             return 1.0, corrections
-        # The stream has changed, so larger samples follow.
-        self.ages[:] = np.minimum(self.ages, _UNSAMPLED / _LEAST_SHARE) / 2
-        return ((baseline_loss + _CHANCE_LOSS) / corrected_loss) ** steps, baseline
+
+        # The stream has changed. Halving the ages makes the workers send a larger share of their examples.
+        self.ages[:] = np.minimum(self.ages, _MATURE_AGE) / 2
+        kept_share = ((baseline_loss + _CHANCE_LOSS) / corrected_loss) ** steps
+        return kept_share, baseline
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Test the weights on some examples, linearize their loss, and add it to the sums."""
@@ -427,13 +465,14 @@ class _RegressionFit:
 
         decay = np.float32(max(1 - loss.count / _HORIZON, 0))
         if state[_MASS]:
-            share, corrections = self._test(loss, logits, corrections)
-            decay *= np.float32(share)
+            kept_share, corrections = self._test(loss, logits, corrections)
+            decay *= np.float32(kept_share)
 
         # With bounded logits, large weights cannot cause larger targets, and so cannot feed their own growth.
         corrections = np.clip(corrections, -LARGEST_LOGIT - logits, LARGEST_LOGIT - logits)
-        errors, curvatures, noise = loss.derivatives(logits + corrections)
-        chosen, curvatures = self._sample_curvatures(x, curvatures, decay, stride)
+        errors, all_curvatures, noise = loss.derivatives(logits + corrections)
+        # From here on, only the `chosen` examples have a curvature. All examples keep their errors.
+        chosen, curvatures = self._sample_curvatures(x, all_curvatures, decay, stride)
 
         old_mass = decay * state[_MASS]
         target = decay * state[_TARGET]
@@ -441,18 +480,23 @@ class _RegressionFit:
         if new_mass < _LEAST_MASS:
             return
         if self._link != "logit":
+            # The step's noise counts by its share of the mass, or by the share that has faded if that is more.
             rate = 1 - min(old_mass / new_mass, decay)
             self._variable[_NOISE] += (noise - self._variable[_NOISE]) * rate
 
-        # Center on the new means first, because uncentered sums would lose too much precision in float32.
+        # The sums stay centered on the current means, because uncentered sums would lose too much precision in float32.
+        # The old examples' centered terms average 0, so only the new ones shift the means.
         sampled_x = x.take(chosen, axis=1)
-        targets = errors
         mean_shift = sampled_x @ (curvatures / new_mass)
+
+        # The targets are e + h c. Shifting the center subtracts the shift times the sum of all old and new targets.
+        targets = errors
         targets[chosen] += curvatures * corrections[chosen]
         target += targets.sum()
         self._target_moments *= decay
         self._target_moments += x @ targets - target * mean_shift
 
+        # Each factor of the product below carries sqrt(h), so the product is sum(h x x^T) around the new means.
         sampled_x -= mean_shift[:, None]
         sampled_x *= np.sqrt(curvatures)
         self._moments *= decay
@@ -487,22 +531,22 @@ class _RegressionFit:
     def _prior_precisions(self) -> F64:
         """Return the precision of each weight's prior, on the scale of the sums."""
         diagonal = self._moments.diagonal().astype(np.float64)
-        linear = len(self._linear)
-        prior = _PER_VARIANCE * (
-            diagonal / max(self._state.item(_MASS), _LEAST_MASS) + _LEAST_VARIANCE
-        )
+        first_stump = len(self._linear)  # term 0 is the logit, and the linear inputs lie between
+        variances = diagonal / max(self._state.item(_MASS), _LEAST_MASS)
+        prior = _PER_VARIANCE * (variances + _LEAST_VARIANCE)
         if self._is_eager:
-            prior *= min(linear / _MANY_TERMS, 1)
+            prior *= min(len(self._linear) / _MANY_TERMS, 1)
         prior[0] = _LOGIT_PRIOR
-        prior[linear:] = _STUMP_PRIOR
+        prior[first_stump:] = _STUMP_PRIOR
 
         if self._link != "logit":
-            prior[1:linear] *= _COUNT_PRIOR_FACTOR
+            prior[1:first_stump] *= _COUNT_PRIOR_FACTOR
             prior[self._slopes] = _SLOPE_PRIOR
         if self._is_eager:
             # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM. A weight
             # counts as at most 1, or it could remove its own prior.
-            prior[1:] /= 1 + prior[1:] * self._variable[self._rows[1:], WEIGHT].clip(-1, 1) ** 2
+            bounded_weights = self._variable[self._rows[1:], WEIGHT].clip(-1, 1)
+            prior[1:] /= 1 + prior[1:] * bounded_weights**2
         return prior * self._noise_variance + _ROUNDING * diagonal
 
     def solve(self) -> None:
@@ -523,6 +567,7 @@ class _RegressionFit:
                 variable[INTERCEPT, WEIGHT] = intercept
                 return
 
+        # The matrix is singular, or the solution is too large or NaN.
         state[_MASS] = 0
         state[_TARGET] = 0
         self._target_moments[:] = 0
@@ -539,73 +584,80 @@ class _RegressionFit:
 
     def replace_weak_stumps(self, samples: F32) -> None:
         """Replace the least useful stumps with those that fit the examples' remaining errors best."""
-        linear = len(self._linear)
-        logits = samples[_LOGIT] + self._centered_terms(samples, 0, BUFFERED)[1]
+        first_stump = len(self._linear)
+        _, corrections = self._centered_terms(samples, 0, BUFFERED)
+        logits = samples[_LOGIT] + corrections
         noise = np.float32(self._noise_variance)
-        usefulness = self._stumps[:, WEIGHT] ** 2 * (
-            self._moments.diagonal()[linear:] + _STUMP_PRIOR * noise
-        )
+
+        # Removing a stump raises the loss in proportion to its squared weight times the precision of that weight.
+        precisions = self._moments.diagonal()[first_stump:] + _STUMP_PRIOR * noise
+        usefulness = self._stumps[:, WEIGHT] ** 2 * precisions
         weakest = np.argsort(usefulness, kind="stable")[:_STUMPS_PER_ROUND]
 
         errors, curvatures, _ = self._loss(samples).derivatives(logits)
-        stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
-        for stump, (row, threshold, mean) in zip(weakest, stumps, strict=False):
-            self._stumps[stump] = 0, mean, INPUTS + row, threshold  # WEIGHT, MEAN, INPUT, THRESHOLD
-            term = linear + stump
+        new_stumps = _boost_stumps(samples, errors / noise, curvatures / noise)
+        for stump, (input_index, threshold, mean) in zip(weakest, new_stumps, strict=False):
+            # The columns are WEIGHT, MEAN, INPUT and THRESHOLD. A new stump starts without weight or sums.
+            self._stumps[stump] = 0, mean, INPUTS + input_index, threshold
+            term = first_stump + stump
             self._target_moments[term] = self._moments[term] = self._moments[:, term] = 0
         self.solve()
 
 
 def _boost_stumps(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:
-    """Yield stumps by gradient boosting, each as its input, its threshold and the share of values above it."""
+    """Yield stumps by gradient boosting, until no split gains anything. This changes `errors` in place.
+
+    Each stump is the index of its input, its threshold, and the share of the curvature that lies above the threshold.
+    Arrays about splits have the shape [inputs, _BINS - 1]. Split j puts the bins up to j below its threshold.
+    """
     values = samples[1 + INPUTS :]
     n = samples.shape[1]
-    thresholds = np.sort(values[:, ::_THINNING], axis=1)
-    thresholds = thresholds[:, np.arange(1, _BINS) * thresholds.shape[1] // _BINS].copy()
+    sorted_values = np.sort(values[:, ::_THINNING], axis=1)
+    quantile_positions = np.arange(1, _BINS) * sorted_values.shape[1] // _BINS
+    thresholds = sorted_values[:, quantile_positions].copy()
     # The last of an input's bins holds its missing values, which belong to neither side.
     bins = np.empty(values.shape, np.uint8)
     write_bins(values, thresholds, bins)
     by_example = bins.T.copy()
 
-    def sums_below_and_above(terms: F32) -> tuple[F32, F32]:
-        """Return the sums of `terms` below and above every threshold."""
+    def sums_below_and_above(amounts: F32) -> tuple[F32, F32]:
+        """Return the sums of the examples' `amounts` (float32[n]) below and above every threshold."""
         sums = np.zeros((len(values), _BINS + 1), np.float32)
-        add_to_bins(by_example, terms, sums)
+        add_to_bins(by_example, amounts, sums)
         running = sums[:, :_BINS].cumsum(axis=1)
         return running[:, :-1], running[:, -1:] - running[:, :-1]
 
-    is_allowed = np.minimum(*sums_below_and_above(np.ones(n, np.float32))) >= _LEAST_SIDE
+    count_below, count_above = sums_below_and_above(np.ones(n, np.float32))
+    is_allowed = np.minimum(count_below, count_above) >= _LEAST_SIDE
     mass_below, mass_above = (mass + _PENALTY for mass in sums_below_and_above(curvatures))
     while True:
         # A split gains G_below^2 / H_below + G_above^2 / H_above - G^2 / H, for sums of errors G and of curvatures H.
+        # Each H includes the penalty once.
         below, above = sums_below_and_above(errors)
         unsplit = (below + above) ** 2 / (mass_below + mass_above - _PENALTY)
         gains = np.where(is_allowed, below**2 / mass_below + above**2 / mass_above - unsplit, 0)
         best = divmod(int(gains.argmax()), _BINS - 1)
-        row, cut = best
+        input_index, split = best
         if gains[best] <= 0:
             return
 
         is_allowed[best] = False
-        yield (
-            row,
-            float(thresholds[best]),
-            float(mass_above[best] / (mass_below[best] + mass_above[best])),
-        )
+        share_above = mass_above[best] / (mass_below[best] + mass_above[best])
+        yield input_index, float(thresholds[best]), float(share_above)
 
         # Take a shrunken Newton step on each side, and update the errors to first order. Missing values do not move.
-        steps = np.where(
-            bins[row] > cut, above[best] / mass_above[best], below[best] / mass_below[best]
-        )
-        errors -= _SHRINKAGE * curvatures * steps * (bins[row] < _BINS)
+        is_above = bins[input_index] > split
+        is_present = bins[input_index] < _BINS
+        steps = np.where(is_above, above[best] / mass_above[best], below[best] / mass_below[best])
+        errors -= _SHRINKAGE * curvatures * steps * is_present
 
 
 def warm_up_stacking() -> None:
     """Compile the kernels that fit and apply a regression, which a warm-up batch is too small to reach."""
-    spec = StackedRegression(1, (0,), 1)
+    spec = StackedRegression(inputs=1, linear=(0,), stumps=1)
     weights = np.zeros(spec.shape, np.float32)
-    state = np.zeros(spec.state_width(0), np.float32)
-    spec.merge(weights, state, np.ones((2 + INPUTS, BUFFERED), np.float32))
+    state = np.zeros(spec.state_width(weights.size), np.float32)
+    spec.merge(weights, state, np.ones((spec.sample_row_count(spec.shape), BUFFERED), np.float32))
     add_terms_to_logits(
         np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32)
     )

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 # Retentions assume this multiple of the estimated curvature. Eight workers diverge at a tenth of it.
 _MARGIN = 2.0
-# The elements of the flat variable GAINS that hold each field's gain minus one (ps.optimizers.kalman).
+# A gain is a factor of one field's step size. The flat variable GAINS has two values that belong to no field, and then
+# two for each field. These elements hold the first of those, which is the gain minus one.
 _FIELD_GAINS = slice(2, None, 2)
 
 
@@ -51,7 +52,7 @@ class WorkingCopy:
             (variable for shard in shards for variable in shard.dense if not variable.held), seed=0
         )
 
-        # A copied row has only its weights and then its state. A pulled row is a table's row without its key.
+        # A copied row has only its weights and then its state, so its time and epoch have no real offsets.
         width = self.spec.width
         state_width = self.spec.state_width
         self._layout = RowLayout(
@@ -63,6 +64,7 @@ class WorkingCopy:
             last_seen_at=0,
             epoch_at=0,
         )
+        # A pulled row is the part of a table's row from after its key to the end of its state.
         table_layout = self._empty.layout
         self._pulled_layout = table_layout._replace(
             stride=table_layout.state_at + state_width - KEY_WORDS,
@@ -71,6 +73,7 @@ class WorkingCopy:
             last_seen_at=table_layout.last_seen_at - KEY_WORDS,
         )
 
+        # The copied rows of the current batch, and the row of each ID of its examples. train() sets both.
         self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
         self._row_indexes: I64 = np.empty(0, np.int64)
 
@@ -85,6 +88,8 @@ class WorkingCopy:
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
             )
+
+        # The kernel reads the pulled rows as if they were the storage of a table.
         words = as_kernel_input(pulled).reshape(-1)
         arrays = empty.arrays._replace(words=words, meta=words.view(np.uint32))
         copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.reshape(-1))
@@ -95,8 +100,12 @@ class WorkingCopy:
     ) -> tuple[F32, Push]:
         """Train a copy of the pulled rows, and return the predictions and the push.
 
-        fids, counts: The batch's unique IDs. places: The index in `fids` of each of the examples' IDs.
-        Examples without an origin come from the job's only worker, so all retentions are 0.
+        fids, counts: The batch's unique IDs, and how often each occurs.
+        places: The index in `fids` of each of the examples' IDs.
+
+        The push has the rows' offsets in place of gradients, and their retentions in place of projections. A dense
+        variable's update is [offsets, retentions]. Examples without an origin come from the job's only worker, so all
+        retentions are 0, and the offsets are the trained values.
         Raises NonFiniteGradientError.
         """
         width = self.spec.width
@@ -106,31 +115,35 @@ class WorkingCopy:
         self._rows = rows
         self._row_indexes = places
 
-        # Copy in the dense variables that the kernel trains: the linear weights, the gains (a step size factor for each
-        # field), and the label statistics.
+        # Copy in the dense variables that the kernel trains: the linear weights, the gains, and the label statistics.
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
-        pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
-        for name, words in pulled.items():
+        pulled_dense = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
+        for name, words in pulled_dense.items():
             self._dense.storage_view(name)[:] = words
 
         pulled_rows = rows.copy() if examples.origin else None
         # This object acts as the table, so train_on_examples() calls train_examples() and update() below, which change
         # `rows` in place. The other dense updates go into the push instead.
-        core = replace(examples, statistics={}, observed=None)
-        predictions = train_on_examples(self, self._dense, core, now_s=0, salt=0, version=0)
+        bare_examples = replace(examples, statistics={}, observed=None)
+        predictions = train_on_examples(
+            self, self._dense, bare_examples, now_s=0, salt=0, version=0
+        )
 
         retentions = np.zeros(len(fids), np.float32)
-        trained = {name: self._dense.storage_view(name) for name in names}
-        dense_retentions = {name: np.zeros_like(words) for name, words in trained.items()}
+        trained_dense = {name: self._dense.storage_view(name) for name in names}
+        dense_retentions = {name: np.zeros_like(words) for name, words in trained_dense.items()}
         if pulled_rows is not None and len(predictions):
-            gains = 1 + trained[GAINS][_FIELD_GAINS]
+            gains = 1 + trained_dense[GAINS][_FIELD_GAINS]
             # All fields correct the same error, so it shrinks as if each row had the sum of their gains.
-            rate = _MARGIN * gains.sum() * _mean_curvature(examples, predictions, trained)
-            retentions[:] = _row_retentions(pulled_rows, rows, width, rate * counts)
-            # A retention of at most trained / pulled keeps the gains positive.
-            dense_retentions[GAINS][_FIELD_GAINS] = np.minimum(
-                gains / (1 + pulled[GAINS][_FIELD_GAINS]), 1
+            mean_curvature = _mean_curvature(examples, predictions, trained_dense)
+            curvature_per_occurrence = _MARGIN * gains.sum() * mean_curvature
+            retentions[:] = _row_retentions(
+                pulled_rows, rows, width, curvature_per_occurrence * counts
             )
+
+            # A retention of at most trained / pulled keeps the gains positive. All other dense retentions stay 0.
+            pulled_gains = 1 + pulled_dense[GAINS][_FIELD_GAINS]
+            dense_retentions[GAINS][_FIELD_GAINS] = np.minimum(gains / pulled_gains, 1)
 
             # The rows become their offsets: trained - retention * pulled.
             pulled_rows *= retentions[:, None]
@@ -140,8 +153,9 @@ class WorkingCopy:
         if examples.observed:
             updates.update(examples.observed(predictions))
         for name, retention in dense_retentions.items():
-            update = np.array([trained[name] - retention * pulled[name], retention])
-            updates.setdefault(name + WITH_STATE, update)  # a restart takes precedence
+            offset = trained_dense[name] - retention * pulled_dense[name]
+            # If the batch already has an update under this key, it restarts the variable, and takes precedence.
+            updates.setdefault(name + WITH_STATE, np.array([offset, retention]))
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, examples.to_push(changes, updates)
 
@@ -154,6 +168,7 @@ class WorkingCopy:
         now_s: int,
         salt: int,
     ) -> F32:
+        """Train the copied rows in place. train_on_examples() calls this as it would call a table."""
         placed = PlacedRows(self._rows.reshape(-1), self._layout, self._row_indexes)
         return train_kalman(
             self._empty, examples, variable, kalman_state, now_s=now_s, salt=salt, placed=placed
@@ -164,17 +179,18 @@ class WorkingCopy:
         del now_s
         fids = as_fids(gradients.fids)
         grads = as_kernel_input(gradients.grads).reshape(-1)
-        rows = self._rows.reshape(-1), self._layout, self._empty.policies
-        step_rows(*rows, fids, grads, as_kernel_input(gradients.counts))
+        counts = as_kernel_input(gradients.counts)
+        step_rows(self._rows.reshape(-1), self._layout, self._empty.policies, fids, grads, counts)
 
 
 def _row_retentions(pulled: F32, trained: F32, width: int, curvatures: F64) -> F64:
     """Return 1 / (1 + curvature * variance) for each row: the share of an error that survives the batch.
 
-    pulled, trained: The rows before and after training. After `width` weights, every other column is a variance.
+    pulled, trained: The rows before and after training. After `width` weights, a row has the first weight's variance
+        and trace, and then one variance for all further weights, if there are any. The formula uses the first variance.
     curvatures: The total curvature of each row's examples.
     """
-    variances = pulled[:, width::2].T
+    variances = pulled[:, width::2].T  # float32[1 or 2, n], without the trace
     surviving = 1 / (1 + curvatures * variances[0])
 
     # A retention of at most trained / pulled keeps the variances positive.
@@ -189,7 +205,7 @@ def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str,
     if examples.loss == SQUARED:
         return weight / 4
 
-    is_binary = examples.loss < WEIGHTED_LOGISTIC
+    is_binary = examples.loss < WEIGHTED_LOGISTIC  # the losses of numeric labels have higher codes
     if is_binary:
         # The squared error stays large if the model is confidently wrong.
         errors = np.square(predictions - examples.labels)

@@ -3,6 +3,8 @@
 While the base rate predicts better than the model, the floor is engaged, and shrinks predictions toward it:
 
     logit(shrunk) = logit(rate) + slope * (logit(prediction) - logit(rate))
+
+The slope is 1 while the floor is released, and is fitted to the labels while it is engaged.
 """
 
 import math
@@ -12,7 +14,8 @@ import numpy as np
 from trilith.base.arrays import F32
 from trilith.base.jit.decorators import gil_kernel, with_signature
 
-# The variable. ODDS is the likelihood ratio of the base rate to the model. CURVATURE is 0 unless the floor is engaged.
+# The elements of `state`. COUNT is the total weight of the labels, and RATE is their mean. ODDS is the likelihood ratio
+# of the base rate to the model. CURVATURE is that of the loss in the SLOPE, and is 0 unless the floor is engaged.
 COUNT, RATE, ODDS, SLOPE, CURVATURE = range(5)
 # The rows of the samples. JOINED is 1 for an example that is predicted together with the previous one.
 PREDICTION, LABEL, WEIGHT, JOINED = range(4)
@@ -29,13 +32,14 @@ _ONE, _HORIZON, _LEAST, _MOST = np.array([1, 1e6, 1e-12, 1 - 1e-7], np.float32)
 def train_floor(state: F32, samples: F32) -> None:
     """Correct each prediction of `samples` (float32[4, n]) in place, and then train `state` on its label."""
     count = state[COUNT]
-    mean = state[RATE]
+    running_rate = state[RATE]
     odds = state[ODDS]
 
     for i in range(samples.shape[1]):
-        # Examples that are predicted together share a rate and slope, so none sees another's label.
-        if not (i and samples[JOINED, i]):
-            rate = min(max(mean, _LEAST), _MOST)
+        # Examples that are predicted together form a group. `rate` and `slope` keep their values from the start of the
+        # group, so no example sees another's label. `running_rate` and state[SLOPE] change with every example.
+        if i == 0 or not samples[JOINED, i]:
+            rate = min(max(running_rate, _LEAST), _MOST)
             slope = state[SLOPE]
         if math.isnan(samples[PREDICTION, i]):
             continue
@@ -43,7 +47,8 @@ def train_floor(state: F32, samples: F32) -> None:
         weight = samples[WEIGHT, i]
         prediction = min(max(samples[PREDICTION, i], _LEAST), _MOST)
 
-        # Shrink the prediction, and fit the slope to the label.
+        # Shrink the prediction if the group's slope is below 1, and fit the slope if the floor is engaged. Either can
+        # hold without the other, because the floor can change within a group, and the fitted slope can reach 1.
         if slope < _ONE or state[CURVATURE]:
             inverse_rate_odds = (_ONE - rate) / rate
             logit_gap = math.log(prediction / (_ONE - prediction) * inverse_rate_odds)
@@ -51,9 +56,9 @@ def train_floor(state: F32, samples: F32) -> None:
             samples[PREDICTION, i] = shrunk if slope < _ONE else samples[PREDICTION, i]
             if state[CURVATURE]:  # one online Newton step, linearized at `slope`
                 added_curvature = weight * shrunk * (_ONE - shrunk) * logit_gap * logit_gap
-                descent = weight * (label - shrunk) * logit_gap + added_curvature * (
-                    slope - state[SLOPE]
-                )
+                # The negative gradient is computed at `slope`, and then carried over to state[SLOPE].
+                slope_lag = slope - state[SLOPE]
+                descent = weight * (label - shrunk) * logit_gap + added_curvature * slope_lag
                 step = descent / (state[CURVATURE] + added_curvature)
                 state[SLOPE] = min(max(state[SLOPE] + step, _LEAST_SLOPE), 1.0)
                 state[CURVATURE] = min(state[CURVATURE] + added_curvature, _MOST_CURVATURE)
@@ -71,7 +76,7 @@ def train_floor(state: F32, samples: F32) -> None:
         elif odds > _ENGAGING_ODDS and not state[CURVATURE]:
             state[SLOPE], state[CURVATURE] = _FIRST_SLOPE, _FIRST_CURVATURE
 
-        mean += weight / (count + weight) * (label - mean)
+        running_rate += weight / (count + weight) * (label - running_rate)
         count = min(count + weight, _HORIZON)
 
-    state[COUNT], state[RATE], state[ODDS] = count, mean, odds
+    state[COUNT], state[RATE], state[ODDS] = count, running_rate, odds

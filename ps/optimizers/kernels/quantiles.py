@@ -7,7 +7,8 @@ a negative weight. Single values wait in a sorted buffer, so that many share the
 A sketch is float32[SKETCH_WIDTH]: the numbers of points and of buffered values, the phase of thinning, the
 points as (value, weight) pairs, and the buffer. All zeros is the empty sketch.
 
-In the functions below, point i has the value points[2 * i] and the signed weight points[2 * i + 1].
+In the functions below, point i has the value points[2 * i] and the signed weight points[2 * i + 1]. A *rank* is the
+total weight of the smaller values, so the quantile at the share p has the rank p * total.
 """
 
 from __future__ import annotations
@@ -21,21 +22,24 @@ from trilith.base.jit.decorators import inlined, kernel, out_of_line, with_signa
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, Int
 
+# The most points, and the most buffered values, in a sketch.
 POINTS, BUFFERED = 127, 63
 _N_POINTS, _N_BUFFERED, _PHASE, _POINTS_AT = 0, 1, 2, 3
 _BUFFER_AT = _POINTS_AT + 2 * POINTS
 SKETCH_WIDTH = _BUFFER_AT + BUFFERED
 # Stands for NaN in a sample, because a push must be finite. It sorts last.
 MISSING = np.float32(1e15)
+# Real values are clamped to this magnitude, which keeps them below MISSING.
 _LARGEST = np.float32(9e14)
 # A mean at the rank share p weighs at most this times sqrt(p (1 - p)) of the total, so tails are precise.
 _COARSENESS = 0.05
 # The buffer holds less than this share of the count, which is less than the outermost quantile's tail.
 _LAG = 1 / 128
-# Once a sketch has this many times a sample's weight, it merges only every k-th sorted value. The stride k
-# leaves at least _THINNED values.
+# Once a sketch has _MATURE times a sample's weight, it merges only every k-th sorted value, with k times the weight.
+# The stride k leaves at least _THINNED values.
 _MATURE, _THINNED, _LONGEST_STRIDE = 16, 16, 8
-# Golden-ratio steps choose the first of these values evenly, even for workers that take turns.
+# The phase, a fraction of the stride, selects the first of these values. It advances by the golden ratio, which spreads
+# the choices evenly, even for workers that take turns.
 _GOLDEN = 0.6180339887498949
 # Forgetting removes a point below this share of the total, long before its weight becomes subnormal.
 _NEGLIGIBLE = 1e-12
@@ -59,9 +63,11 @@ def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
         block = rows[begin : begin + BLOCK]
         for c in range(len(columns)):
             sample = out[1 + c, begin:]
-            column = np.uint64(columns[c])
+            column = np.uint64(columns[c])  # numba does not check an unsigned index for wraparound
             for i in range(len(block)):
                 sample[i] = values[np.uint64(block[i]), column]
+
+    # Mark the missing values, and clamp the others. Only NaN differs from itself.
     for c in range(len(columns)):
         sample = out[1 + c]
         for i in range(len(rows)):
@@ -85,7 +91,10 @@ def _append_point(points: F64, n: Int, value: float, weight: float) -> Int:
 
 @out_of_line
 def _merge_points(points: F64, n: Int, values: F32, stride: Int, weight: float, out: F64) -> Int:
-    """Merge n points and every stride-th of the sorted `values` into `out`. Return the number of points."""
+    """Merge n points and every stride-th of the sorted `values` into `out`. Return the number of points.
+
+    weight: The weight of one value. Each merged value also carries that of the skipped ones.
+    """
     size: Int = 0
     at: Int = 0
     for i in range(n):
@@ -100,7 +109,11 @@ def _merge_points(points: F64, n: Int, values: F32, stride: Int, weight: float, 
 
 @inlined
 def _points_from_quantiles(quantiles: F32, shares: F64, count: float, points: F64) -> Int:
-    """Write points that have the given quantiles and total weight. Return their number."""
+    """Write points that have the given quantiles and the total weight `count`. Return their number.
+
+    Each tail becomes one exact point. The weight between two quantiles is spread evenly over _SEEDS means, or becomes
+    one exact point if the quantiles are equal.
+    """
     n = _append_point(points, 0, np.float64(quantiles[0]), shares[0] * count)
     high = np.float64(quantiles[0])
     for j in range(1, len(shares)):
@@ -137,6 +150,7 @@ def _compress_points(points: F64, n: Int, total: float, coarseness: float) -> In
             moment = moment + next_weight * (points[2 * end] - value)
             end += 1
 
+        # A run of one point keeps its sign, and a longer run becomes a mean.
         points[2 * size] = value + moment / weight
         points[2 * size + 1] = signed_weight if end == begin + 1 else -weight
         size = size + 1
@@ -147,14 +161,20 @@ def _compress_points(points: F64, n: Int, total: float, coarseness: float) -> In
 
 @inlined
 def _read_quantiles(points: F64, n: Int, total: float, shares: F64, out: F32) -> None:
-    """Interpolate quantiles. An exact point covers its whole range of ranks, and a mean only the middle."""
+    """Write the quantile at each of `shares` to `out`.
+
+    An exact point covers its whole range of ranks, and a mean covers only the middle of its range. For example, after
+    a weight of 10, a point of weight 4 covers the ranks 10 to 14 if it is exact, and only 12 if it is a mean.
+    """
     j = 0
     weight_before = 0.0
-    last_rank = 0.0
-    last_value = points[0]
+    previous_rank = 0.0
+    previous_value = points[0]
     for i in range(n):
         value = points[2 * i]
         signed_weight = points[2 * i + 1]
+        # The point covers the ranks from first_rank to end_rank. Only a mean moves the first, and only an exact point
+        # has a later end.
         first_rank = weight_before - 0.5 * min(signed_weight, 0.0)
         end_rank = first_rank + max(signed_weight, 0.0)
 
@@ -162,17 +182,18 @@ def _read_quantiles(points: F64, n: Int, total: float, shares: F64, out: F32) ->
         while j < len(shares) and shares[j] * total <= end_rank:
             rank_gap = first_rank - shares[j] * total
             out[j] = (
-                value - (value - last_value) * rank_gap / (first_rank - last_rank)
+                value - (value - previous_value) * rank_gap / (first_rank - previous_rank)
                 if rank_gap > 0
                 else value
             )
             j += 1
         weight_before = weight_before + abs(signed_weight)
-        last_rank = end_rank
-        last_value = value
+        previous_rank = end_rank
+        previous_value = value
 
+    # The quantiles beyond the last point get its value.
     for rest in range(j, len(shares)):
-        out[rest] = last_value
+        out[rest] = previous_value
 
 
 @inlined
@@ -211,7 +232,10 @@ def merge_samples(
     quantiles: float32[1 + c, 1 + q], a count and the quantile at each of `shares` (float64[q], q <= 20).
     sketches: float32[1 + c, SKETCH_WIDTH]. An empty sketch with a count starts from its quantiles.
     horizon: The largest count. Beyond it, all weights shrink in proportion.
-    scratch: float64[2, 2 * (POINTS + BUFFERED + m)]. The first row of the other arrays belongs to no column.
+    scratch: float64[2, 2 * (POINTS + BUFFERED + m)], two lists of points. Each merge reads one and writes the other.
+
+    The first row of `samples`, `quantiles` and `sketches` belongs to no column. That of `samples` holds the weight of
+    each sampled value.
     """
     weight = np.float64(samples[0, 0])
     points = scratch[0]
@@ -224,12 +248,13 @@ def merge_samples(
         if not m:
             continue
 
-        # A few unweighted values only go to the buffer.
         values = samples[c, :m]
         sketch = sketches[c]
         count = np.float64(quantiles[c, 0])
         n: Int = np.int64(sketch[_N_POINTS])
         buffered = np.int64(sketch[_N_BUFFERED])
+
+        # A few values of weight 1 only go to the buffer.
         if weight == 1 and buffered + m <= min(BUFFERED, _LAG * count):
             _buffer_values(sketch, values)
             continue
@@ -242,9 +267,8 @@ def merge_samples(
         source = points
         result = other
         if buffered:
-            n = _merge_points(
-                points, n, sketch[_BUFFER_AT : _BUFFER_AT + buffered], np.int64(1), 1.0, other
-            )
+            buffer = sketch[_BUFFER_AT : _BUFFER_AT + buffered]
+            n = _merge_points(points, n, buffer, np.int64(1), 1.0, other)  # stride and weight are 1
             source = other
             result = points
 
@@ -254,7 +278,8 @@ def merge_samples(
         if m >= 2 * _THINNED and count >= _MATURE * weight * m:
             stride = np.int64(min(m // _THINNED, _LONGEST_STRIDE))
             sketch[_PHASE] = phase + _GOLDEN
-        n = _merge_points(source, n, values[np.int64(phase * stride) :], stride, weight, result)
+        first_kept = np.int64(phase * stride)
+        n = _merge_points(source, n, values[first_kept:], stride, weight, result)
 
         # Compress ever more coarsely until the points fit.
         total = 0.0

@@ -1,7 +1,10 @@
 """Kernels that apply and fit the stacked regression of ps.optimizers.stacking.
 
 Each term adds weight * (x - mean) to a logit. For a linear term, x is the clamped logit or input. For a
-stump, x is 1 if its input exceeds its threshold, and else 0. A missing input adds nothing.
+stump, x is 1 if its input exceeds its threshold, and else 0. A missing input adds nothing. It is NaN in the kernels
+that apply the regression, and MISSING in the buffered examples that it is fitted to.
+
+`terms` is the regression's variable, float32[2 + k + stumps, 4] for k inputs.
 """
 
 from __future__ import annotations
@@ -45,8 +48,8 @@ def _add_terms(by_column: F32, columns: I64, terms: F32, logits: F32) -> None:
             for i in range(len(logits)):
                 x = by_column[column, i]
                 centered = min(max(x, -LARGEST_INPUT), LARGEST_INPUT) - mean
-                logits[i] += weight * (centered if x == x else _ZERO)
-        elif INPUTS <= terms[term, INPUT] < first_stump:
+                logits[i] += weight * (centered if x == x else _ZERO)  # NaN differs from itself
+        elif INPUTS <= terms[term, INPUT] < first_stump:  # a stump in use
             column = np.uint64(columns[np.int64(terms[term, INPUT]) - INPUTS])
             threshold = terms[term, THRESHOLD]
             above = weight * (_ONE - mean)
@@ -61,7 +64,10 @@ def _add_terms(by_column: F32, columns: I64, terms: F32, logits: F32) -> None:
 @with_signature(matrices="values terms scratch")
 @kernel
 def add_terms_in_blocks(values: F32, columns: I64, terms: F32, logits: F32, scratch: F32) -> None:
-    """Add the terms to transposed blocks, which vectorizes. See ps.optimizers.stacking.add_terms()."""
+    """Add all terms to `logits` (float32[n]) in place. Input j of example i is values[i, columns[j]].
+
+    Each BLOCK examples are first transposed into `scratch` (float32[values.shape[1], BLOCK]), so the loops vectorize.
+    """
     for begin in range(0, len(logits), BLOCK):
         out = logits[begin : begin + BLOCK]
         for i in range(len(out)):
@@ -86,17 +92,18 @@ def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -
 
     examples: float32[3 + k, any], of which n columns from `begin` on are read. Row 1 + i feeds row i of `terms`.
     """
+    first_stump = len(examples) - 1
     for at in range(len(rows)):
         term = terms[rows[at]]
         out_row = out[at]
         mean = term[MEAN]
         threshold = term[THRESHOLD]
-        if rows[at] < len(examples) - 1:  # a linear term
+        if rows[at] < first_stump:  # a linear term
             values = examples[1 + rows[at], begin:]
             for i in range(len(out_row)):
                 centered = min(max(values[i], -LARGEST_INPUT), LARGEST_INPUT) - mean
                 out_row[i] = centered if values[i] != MISSING else _ZERO
-        elif INPUTS <= term[INPUT] < len(examples) - 1:  # a stump in use
+        elif INPUTS <= term[INPUT] < first_stump:  # a stump in use
             values = examples[1 + np.int64(term[INPUT]), begin:]
             for i in range(len(out_row)):
                 centered = np.float32(values[i] > threshold) - mean
