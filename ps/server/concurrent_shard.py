@@ -6,6 +6,13 @@ readers.
 
 *Output stages* train on a batch's predictions after its rows are trained, and use only their own dense variables.
 *Layers* are the dense variables, which are part of only some blocks if they are large.
+
+The locks are, in the order in which a thread takes them:
+- `_seal_lock` lets one thread at a time cut or gather a version.
+- `_lock.first` guards the shard, apart from the variables of the output stages.
+- `_lock.second` guards those variables. `with self._lock` takes the first, and waits until the second is free.
+
+A method that starts a new epoch or generation first calls _finish_seal(), so at most one version is unpublished.
 """
 
 from __future__ import annotations
@@ -53,7 +60,8 @@ _FIRST_GATHER_BYTES = 32 << 20
 # In addition to its floats, copying a row costs as much as a cache line and its key.
 _ROW_BYTES = 76
 _FLOAT_BYTES = 4
-_ALL_ROWS = 1 << 62
+# A limit of rows or blocks that is never reached.
+_UNLIMITED = 1 << 62
 # If another call holds the lock longer than this, poll() returns the previous status.
 _POLL_S = 0.02
 # A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to
@@ -63,7 +71,10 @@ _ROLLBACK = "@rollback"
 
 @dataclass(frozen=True, slots=True)
 class RecentShardStatus:
-    """A recent copy of a shard's model version, stream offsets and status."""
+    """A recent copy of a shard's model version, stream offsets and status.
+
+    rolled_back_at: The generation of the latest rollback, or 0.
+    """
 
     cursor: Cursor
     positions: Positions
@@ -76,6 +87,8 @@ class RecentShardStatus:
 class ShardServerLimits:
     """Limits on the blocks of changes that a shard server buffers for lagging readers and for checkpoints.
 
+    log_bytes, log_blocks: Beyond these, the oldest blocks for readers are dropped.
+    unsaved_bytes, unsaved_blocks: Beyond these, the blocks that await a checkpoint are merged.
     has_readers, has_store: If False, no blocks are kept for that purpose.
     rollback_bytes: A rollback up to this size is published as a block, however small the shard is.
     rows_bytes: The default memory limit for rows. is_shared: Whether all shards divide it among them.
@@ -95,7 +108,8 @@ class ShardServerLimits:
 class ConcurrentShard:
     """A thread-safe shard that also buffers its recent updates for replicas and for the next checkpoint.
 
-    It takes ownership of `shard`. `where` names the process in error messages.
+    It takes ownership of `shard`, which is one of `shards`. `where` names the process in error messages.
+    `on_gathered` is called between the pieces of a version that is being gathered, as a sign of progress.
     """
 
     def __init__(
@@ -114,6 +128,7 @@ class ConcurrentShard:
         self.log = BlockLog(limits.log_bytes + 2 * shard.dense.size_bytes, limits.log_blocks)
         initial = SealedBlock(shard.current_header(), _row_counts(shard))
         self.uncommitted = UncommittedBlocks(initial, limits.unsaved_bytes, limits.unsaved_blocks)
+        # The server holds this lock while it saves blocks to the store.
         self.saving = threading.Lock()
 
         self._where = where
@@ -122,11 +137,9 @@ class ConcurrentShard:
         if limits.rows_bytes and shard.budget.limit_bytes is None:
             shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
 
-        # The lock's first stage guards the rows, and its second the output stages. `with self._lock` excludes both.
         self._lock = TwoStageLock()
         # While a push trains its output stages: the earlier weights of their variables, for pulls.
         self._earlier_output_weights: dict[str, F32] = {}
-        # Held while a model version is cut and gathered. Take it before `_lock`.
         self._seal_lock = threading.Lock()
 
         self._is_leading = False
@@ -143,16 +156,15 @@ class ConcurrentShard:
         # The row counts of the last epoch that was cut, and its block until it is published.
         self._cut_rows: dict[str, int] = {}
         self._unpublished_block: Block | None = None
-        # The cursors at which a reader may wait for the first block.
+        # The cursors at which a reader may wait while the log is empty: that of the start, and those of promotions.
         self._initial_cursors = {initial.block.cursor}
 
         self._last_status = _read_status(shard, self._aligner)
         widest_row_floats = max(
             (table.width + table.state_width for table in self.spec.tables), default=0
         )
-        self._first_gather_rows = _FIRST_GATHER_BYTES // (
-            _ROW_BYTES + _FLOAT_BYTES * widest_row_floats
-        )
+        bytes_per_row = _ROW_BYTES + _FLOAT_BYTES * widest_row_floats
+        self._first_gather_rows = _FIRST_GATHER_BYTES // bytes_per_row
 
     @property
     def generation(self) -> int:
@@ -183,7 +195,10 @@ class ConcurrentShard:
         return replace(self._last_status, examples=self._shard.trained.examples)
 
     def unsaved_bytes(self) -> int:
-        """Estimate the memory for the changes that no save has taken, beyond the log. This needs no lock."""
+        """Estimate the memory for the changes that no save has taken. This needs no lock.
+
+        It counts the rows changed since the last cut, and the amount by which the unsaved blocks exceed the log.
+        """
         tables = (self._shard.table(table.name).rows for table in self.spec.tables)
         sealed_bytes = max(self.uncommitted.waiting_bytes() - self.log.size_bytes, 0)
         return sealed_bytes + sum(map(changed_bytes, tables))
@@ -195,7 +210,7 @@ class ConcurrentShard:
             outputs = self._earlier_output_weights
             pulled = self._shard.begin_pull(fids, dense=dense).result()
         # A push may be changing the output stages right now, so return their weights from before that push.
-        if not (dense and outputs):
+        if not dense or not outputs:
             return pulled
         copies = {name: weights.copy() for name, weights in outputs.items()}
         return replace(pulled, dense={**pulled.dense, **copies})
@@ -204,6 +219,7 @@ class ConcurrentShard:
         """Apply a worker's gradients. Raises NotLeadingError if this process is not the shard's leader."""
         if push.turn is None:
             return self._apply_push(push)
+        # A push without spans has no batch. It only waits for its turn, or ends it.
         return self._turns.apply_in_turn(
             push.turn, lambda: self._apply_push(push) if push.spans else PushReceipt(applied=False)
         )
@@ -225,11 +241,12 @@ class ConcurrentShard:
                 self._require_leader("per-example training")
                 return self._shard.train_examples(examples)
 
+        # Train the rows under the first lock, and then the output stages under the second lock alone.
         with ExitStack() as second_stage:
             with self._lock.first:
                 self._require_leader("per-example training")
                 predictions = self._shard.train_examples(replace(examples, observed=None))
-                if predictions is None:
+                if predictions is None:  # the batch was already applied
                     return None
                 # Take the second stage before releasing the first, so that pushes keep their order.
                 second_stage.enter_context(self._lock.second)
@@ -278,7 +295,7 @@ class ConcurrentShard:
             shard = self._shard
             generation = self.generation
             # After a promotion, the shard's own cursor is one that no reader can have yet.
-            cursor = self.uncommitted.newest_cursor
+            sent_cursor = self.uncommitted.newest_cursor
             row_counts = _row_counts(shard)
             opening = make_opening_block(self.spec.model, self.number, row_counts)
         yield opening
@@ -294,9 +311,9 @@ class ConcurrentShard:
                 with self._lock:
                     if self.generation != generation:
                         raise NotLeadingError(self._where, "a base snapshot", "its leader changed")
-                    is_current = cursor == self.uncommitted.newest_cursor
-                    missed = [] if is_current else self.log.read(cursor, _ALL_ROWS)
-                    cursor = self.uncommitted.newest_cursor
+                    is_current = sent_cursor == self.uncommitted.newest_cursor
+                    missed = [] if is_current else self.log.read(sent_cursor, _UNLIMITED)
+                    sent_cursor = self.uncommitted.newest_cursor
                     tables = next(pieces, None)
                     if tables is None:
                         head = shard.snapshot_header(clock.now_us())
@@ -306,7 +323,7 @@ class ConcurrentShard:
                 break
             yield check_weights_finite(self.spec, make_rows_block(opening, tables))
 
-        head = replace(head, epoch=cursor.epoch, generation=cursor.generation)
+        head = replace(head, epoch=sent_cursor.epoch, generation=sent_cursor.generation)
         yield check_weights_finite(self.spec, make_closing_block(head))
 
     def read(
@@ -349,14 +366,18 @@ class ConcurrentShard:
     ) -> None:
         """End the current model version, numbering it `epoch` (None: the next number). seal() publishes it.
 
-        gather_rows: How many changed rows to copy before releasing the lock. Raises NotLeadingError.
+        If the coordinator has already requested this epoch or a later one, nothing happens, unless this is the first
+        request for this epoch's layers. A number that the shard has used is replaced by the next one.
+
+        gather_rows: How many changed rows to copy before releasing the lock.
+        layers: The readers that get the dense variables (see Shard.begin_seal). None and OMITTED request none.
+        Raises NotLeadingError.
         """
         with self._seal_lock:
             self._finish_seal()
             with self._lock:
                 self._require_leader("sealing an epoch")
-                # A repeated or late request still cuts a version if it is the first to request layers for its epoch.
-                needs_layers = layers and epoch not in self._layer_epochs
+                needs_layers = bool(layers) and epoch not in self._layer_epochs
                 is_repeated = epoch is not None and epoch <= self._requested_epoch
                 if is_repeated and not needs_layers:
                     return
@@ -380,9 +401,8 @@ class ConcurrentShard:
         3. Keep the changes for the next checkpoint.
         4. Publish the changes. This comes last, so that everything that a replica has can also be saved.
 
-        A repeated request has no effect. Nor has a late one, unless it requests `layers` (see Shard.begin_seal). If the
-        shard has already used the number (ps.server.unattended), it takes the next one. A version that an error
-        interrupted is finished first. Raises NotLeadingError or NonFiniteWeightsError.
+        close_epoch() describes repeated requests and `layers`. A version that an error interrupted is finished first.
+        Raises NotLeadingError or NonFiniteWeightsError.
         """
         self.prepare_seal()
         self.close_epoch(epoch, sealed_us, self._first_gather_rows, layers)
@@ -395,7 +415,11 @@ class ConcurrentShard:
         return self.uncommitted.newest_cursor
 
     def apply_leader_block(self, block: Block, still: Callable[[], bool]) -> bool:
-        """Apply an update from the shard's leader. Return False for a duplicate or if `still()` is False."""
+        """Apply an update from the shard's leader, and return whether it was applied. A duplicate is not.
+
+        still: Returns whether this copy still follows that leader. It is called under the lock, so that no update can
+            land after a promotion.
+        """
         with self._lock:
             if not still() or not self._shard.apply(block):
                 return False
@@ -403,7 +427,10 @@ class ConcurrentShard:
         return True
 
     def lead(self, generation: int, epoch: int) -> None:
-        """Make this process the shard's leader, with `generation` as its fencing token. Raises SpecError."""
+        """Make this process the shard's leader, with `generation` as its fencing token. Raises SpecError.
+
+        epoch: The highest model version that the coordinator has used. New versions get higher numbers.
+        """
         with self._seal_lock:
             self._finish_seal()
             with self._lock:
@@ -432,7 +459,10 @@ class ConcurrentShard:
         self.log.close()
 
     def change_token_at(self, positions: Positions) -> object:
-        """Return a value that changes with the rows. Raises SpecError unless at the offsets `positions`."""
+        """Return a token by which roll_back() detects a change of the generation, the offsets or the row counts.
+
+        Raises SpecError unless the shard is at the offsets `positions`.
+        """
         with self._lock:
             self._check_positions(positions)
             return _state_fingerprint(self._shard)
@@ -506,7 +536,7 @@ class ConcurrentShard:
             now_s = self._shard.stats().event_ts_us // 1_000_000
             if dry_run:
                 return self._shard.count_expired(now_s)
-            return self._shard.expire(now_s, _ALL_ROWS)
+            return self._shard.expire(now_s, budget_rows=_UNLIMITED)
 
     def merge_unsaved_blocks(self) -> None:
         """Merge the updates that await a checkpoint, if they exceed their size or count limit."""
@@ -514,7 +544,10 @@ class ConcurrentShard:
             self.uncommitted.merge()
 
     def _finish_seal(self) -> None:
-        """Finish copying and publishing the changes of the model version that has just ended, if any."""
+        """Finish copying and publishing the changes of the model version that has just ended, if any.
+
+        The caller holds `_seal_lock`. Each round takes the shard's lock anew, so that pulls and pushes run in between.
+        """
         while True:
             with self._lock.first:
                 if self._unpublished_block is None and not self._shard.is_sealing:
@@ -534,6 +567,7 @@ class ConcurrentShard:
             self._on_gathered()
 
     def _publish_block(self, block: Block, rows: dict[str, int]) -> None:
+        """Keep a block for the next checkpoint, and then give it to readers. `rows` has each table's row count."""
         # An interrupted attempt may already have kept the block. Only replicas need its `served` weights.
         if self.uncommitted.newest_cursor != block.cursor:
             crash_point("seal.keep")
@@ -588,9 +622,9 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
     stats = shard.stats()
     positions = shard.positions()
     return RecentShardStatus(
-        shard.cursor,
-        positions,
-        ShardStatus(
+        cursor=shard.cursor,
+        positions=positions,
+        status=ShardStatus(
             shard=shard.spec.shard,
             generation=stats.generation,
             epoch=stats.epoch,
@@ -607,5 +641,5 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             memory_fill=shard.budget.used_fraction,
             failed_solves=shard.dense.failure_count(),
         ),
-        shard.owners().get(_ROLLBACK, 0),
+        rolled_back_at=shard.owners().get(_ROLLBACK, 0),
     )

@@ -45,6 +45,7 @@ class FairLock:
         """Release the lock to the longest-waiting thread."""
         with self._lock:
             if self._waiters:
+                # `_is_held` stays True, so no newcomer can take the lock before the waiter wakes.
                 self._waiters.popleft().release()
             else:
                 self._is_held = False

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 # "empty" holds no shard, "following" is a standby that replicates the leader, and "leading" accepts pushes.
 Role = Literal["empty", "following", "leading"]
-# The kinds of work whose duration grows with the shard, and how long loading may go without progress. That
-# time includes the compilation of kernels.
+# The kinds of work whose duration grows with the shard, so that their timeouts count from the last progress.
 Work = Literal["load", "seal", "save"]
+# How long loading a shard may go without progress. That time includes the compilation of kernels.
 LOAD_S = 600.0
 
 
@@ -38,6 +38,8 @@ class ShardServerStatus:
     rolled_back_at: The leadership number of the latest rollback, or 0.
     idle_s: The time since the process last completed a piece of each kind of work.
     unsaved_bytes: The memory that the changes since the last checkpoint need, in addition to the block log.
+    examples: The number of examples that the shard has been trained on.
+    waiting_epoch: The newest model version that a standby has received, but cannot apply until its layers arrive, or 0.
     """
 
     process: str
@@ -56,7 +58,6 @@ class ShardServerStatus:
     idle_s: Mapping[Work, float] = field(default_factory=dict, compare=False)
     unsaved_bytes: int = field(default=0, compare=False)
     examples: int = 0
-    # The newest model version that a standby has received, but cannot apply until its layers arrive.
     waiting_epoch: int = 0
 
 
@@ -76,7 +77,10 @@ class SavedBlock:
 
 @dataclass(frozen=True, slots=True)
 class RollbackResult:
-    """The rows that a rollback changes and removes in one shard, and whether they exceed one update."""
+    """The numbers of rows that a rollback changes and removes in one shard.
+
+    is_too_large: Whether these changes are too large to publish as one model update.
+    """
 
     rows_changed: int
     rows_removed: int
@@ -135,11 +139,15 @@ class ShardPort(Protocol):
     def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
         """Publish the changes since the last model version as version `epoch`, and return the newest version.
 
-        This has no effect if this coordinator has already requested that version, or a later one and `layers` is
-        empty. If the shard has already used the number, it takes the next one. Pushes continue meanwhile.
+        `layers` decides which readers get the dense variables with this version:
+        - With None, all readers get them, because this model's dense variables are part of every version.
+        - With Layers.SAVED, checkpoints and standbys get them, and with Layers.SERVED, replicas do. The flags combine.
+        - With Layers.OMITTED, they wait for a later version.
+        The first version after a start or a rollback always gives them to all readers.
 
-        layers: The readers that get the dense variables. None if every version has their changes.
-        Raises NotLeadingError.
+        If this coordinator has already requested `epoch` or a later version, no new version is created. The exception
+        is the first request for `epoch` that has SAVED or SERVED. If the shard has already used the number, it takes
+        the next one. Pushes continue meanwhile. Raises NotLeadingError.
         """
         ...
 
@@ -218,7 +226,10 @@ class ShardPort(Protocol):
 
 
 def time_until_stall_s(port: ShardPort, work: Work, deadline_s: float) -> float:
-    """Return the time until a server's work has made no progress for `deadline_s`. It may be negative."""
+    """Return the time until a server's work has made no progress for `deadline_s`. It may be negative.
+
+    The result is 0 if the server is unavailable, or has never made progress on such work.
+    """
     try:
         return deadline_s - port.hello().idle_s.get(work, deadline_s)
     except ShardUnavailableError:

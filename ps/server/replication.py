@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 _POLL_S = 10.0
 # The retry delay after an error or after repeated failed restarts.
 _RETRY_S = 0.5
+# This many rebuilds in a row start without that delay. The first tries the store, and the second skips it.
 _ATTEMPTS_AT_ONCE = 2
 # Updates that wait for their layers are merged at this number, so that a frequent row takes memory only once.
 _MOST_WAITING = 32
@@ -39,7 +40,14 @@ class Replication:
     held: The shard to continue with, or None to build a new one.
     replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
         only after it is known to match the leader.
-    install: Installs a new shard or drops the old one, and returns False if it is no longer wanted.
+    install: Makes the server hold a new shard, or none. It returns False if this replication has been stopped.
+
+    A rebuilt shard is *pending* until it is installed. That happens:
+    - at once, if it came from the store and the server holds no other shard;
+    - after a successful read from the leader, if it came from the store and replaces another shard;
+    - after it has applied an update, if it came from a snapshot of the leader.
+
+    Only the thread changes the state, apart from `_ended`, and from `_source`, which has its own lock.
     """
 
     def __init__(
@@ -66,7 +74,7 @@ class Replication:
         self._source: BlockSource | None = None
         self._source_lock = threading.Lock()
         self._ended = threading.Event()
-        self._attempts = 0  # since blocks were last read without a gap
+        self._attempts = 0  # the rebuilds since blocks were last read without a gap
         self._thread = threading.Thread(target=self._run_loop, name=f"follow-{name}", daemon=True)
 
     def start(self) -> None:
@@ -110,6 +118,7 @@ class Replication:
                 self._ended.wait(_RETRY_S)
 
     def _replicate_once(self, source: BlockSource) -> None:
+        """Build the standby if there is none. Otherwise read the leader's next updates, and apply them."""
         standby = self._pending_shard or self._held
         if standby is None:
             self._rebuild_standby(source)
@@ -125,7 +134,7 @@ class Replication:
                 if not block.lacks_layers:
                     blocks = self._waiting
                     self._waiting = []
-                    standby.apply_leader_block(merge_blocks(blocks), lambda: self.is_active)
+                    standby.apply_leader_block(merge_blocks(blocks), still=lambda: self.is_active)
                     has_applied = True
                 elif len(self._waiting) >= _MOST_WAITING:
                     self._waiting = [merge_blocks(self._waiting)]
@@ -165,6 +174,7 @@ class Replication:
         # Every other attempt skips the store, because the leader may be unable to continue from its checkpoint.
         if self._attempts % 2 == 0:
             try:
+                # Before it loads a checkpoint, the bootstrap has the server drop its old shard, to free the memory.
                 standby = self._bootstrap.from_store(lambda: self._install_standby(None))
             except PsError as error:
                 logger.info(
@@ -184,6 +194,7 @@ class Replication:
             self._install_standby(standby)
 
     def _install_standby(self, held: ConcurrentShard | None) -> None:
+        """Make the server hold this shard, or drop its shard if `held` is None."""
         self._pending_shard = None
         if self._install(self, held):
             self._held = held

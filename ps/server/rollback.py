@@ -28,10 +28,11 @@ if TYPE_CHECKING:
 
 # The mark of a live row. A new row is not in the checkpoint.
 _NEW, _SAME, _DIFFERENT = range(3)
+# apply() scans this many marks between two reports of progress.
 _PIECE_ROWS = 1 << 18
 # A model update is held in memory, so it may take at most this share of the shard's size.
 _MOST_SHARE = 1 / 8
-# A removed ID is copied a few times before it is published.
+# The memory for each removed ID, which has 8 bytes and is copied a few times before it is published.
 _REMOVAL_BYTES = 32
 
 
@@ -50,47 +51,54 @@ class Comparison:
         self._live_shard = held
         self._restore = restore
         self._live_tables = held.call_under_lock(
-            lambda shard: {t.name: shard.table(t.name) for t in held.spec.tables}
+            lambda shard: {spec.name: shard.table(spec.name) for spec in held.spec.tables}
         )
         restore(self._start_comparison)
 
     def _start_comparison(self) -> Callable[[str, TableDelta], None]:
+        """Reset the marks, and return the first pass's callback. A restore calls this at the start of each attempt."""
         self._marks = {
             name: np.zeros(table.rows.used_rows, np.uint8)
             for name, table in self._live_tables.items()
         }
-        # The IDs that only the checkpoint has. Each table serves as a compact set.
+        # The IDs that only the checkpoint has, by table name. A Table with rows of one float serves as a compact set.
         self._absent = defaultdict[str, Table](lambda: Table(TableSpec("rollback", 1, Overwrite())))
         return self._mark_differences
 
     def _mark_differences(self, name: str, rows: TableDelta) -> None:
         """Compare saved rows. They come oldest first, so the last mark of each row is the right one."""
-        numbers, differs = self._live_shard.call_under_lock(
+        row_numbers, differs = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )
         marks = self._marks[name]
         # A number is negative if the live table lacks the ID, and beyond the marks if its row was added meanwhile.
-        n = rows.fids.size
-        is_live = (numbers >= 0) & (numbers < marks.size)
+        is_live = (row_numbers >= 0) & (row_numbers < marks.size)
 
         # The first n numbers belong to the saved rows, and the others to the saved removals.
-        removed_rows = numbers[n:][is_live[n:]]
-        saved_rows = numbers[:n][is_live[:n]]
+        n = rows.fids.size
+        is_saved_row_live = is_live[:n]
+        removed_rows = row_numbers[n:][is_live[n:]]
+        saved_rows = row_numbers[:n][is_saved_row_live]
         marks[removed_rows] = _NEW
-        marks[saved_rows] = np.where(differs[is_live[:n]], _DIFFERENT, _SAME)
+        marks[saved_rows] = np.where(differs[is_saved_row_live], _DIFFERENT, _SAME)
 
+        # Add the saved IDs that the live table lacks to the set, and take out those that this piece removes.
         if not is_live.all():
-            fids = rows.fids[~is_live[:n]]
+            fids = rows.fids[~is_saved_row_live]
             seen_s = np.zeros(fids.size, np.uint32)
-            zeros = np.zeros((fids.size, 1), np.float32)
-            self._absent[name].load(TableDelta(fids, seen_s, zeros, zeros[:, :0], rows.removed))
+            weights = np.zeros((fids.size, 1), np.float32)
+            no_state = weights[:, :0]
+            self._absent[name].load(TableDelta(fids, seen_s, weights, no_state, rows.removed))
 
     def summary(self, small_bytes: int) -> RollbackResult:
-        """Count the differences. Raises TableFullError if the checkpoint's rows do not fit in the shard."""
+        """Count the differences. Raises TableFullError if the checkpoint's rows do not fit in the shard.
+
+        small_bytes: Differences up to this size are never too large to publish, however small the shard is.
+        """
         changed = removed = size_bytes = shard_bytes = 0
         for name, table in self._live_tables.items():
             marks = self._marks[name]
-            row_bytes = 4 * table.rows.layout.stride
+            row_bytes = 4 * table.rows.layout.stride  # the stride counts 32-bit words
             # _NEW is 0, so this counts the live rows that the checkpoint also has.
             kept = int(np.count_nonzero(marks))
             absent = len(self._absent.get(name, ()))
@@ -112,15 +120,16 @@ class Comparison:
         return self._restore(lambda: self._changed_rows)
 
     def _changed_rows(self, name: str, rows: TableDelta) -> TableDelta:
+        """Return the saved rows that the live table lacks or that are marked as different, and all removals."""
         marks = self._marks[name]
-        wanted = self._absent[name].contains(rows.fids)
-        numbers, _ = self._live_shard.call_under_lock(
+        is_wanted = self._absent[name].contains(rows.fids)
+        row_numbers, _ = self._live_shard.call_under_lock(
             lambda shard: compare_table(shard.table(name), rows)
         )
-        numbers = numbers[: rows.fids.size]  # without those of the removals
-        is_live = (numbers >= 0) & (numbers < marks.size)
-        wanted[is_live] = marks[numbers[is_live]] == _DIFFERENT
-        return select_rows(rows, np.flatnonzero(wanted), np.arange(rows.removed.size))
+        row_numbers = row_numbers[: rows.fids.size]  # without those of the removals
+        is_live = (row_numbers >= 0) & (row_numbers < marks.size)
+        is_wanted[is_live] = marks[row_numbers[is_live]] == _DIFFERENT
+        return select_rows(rows, np.flatnonzero(is_wanted), np.arange(rows.removed.size))
 
     def apply(self, earlier: Shard, on_progress: Callable[[], None]) -> None:
         """Remove the new rows from the live shard, and write the rows of load_earlier_state(). Needs the shard's lock."""
@@ -143,7 +152,11 @@ class Comparison:
 
 
 def compare_table(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
-    """Return the row numbers of `rows.fids` and then `rows.removed`, and whether each found row differs."""
+    """Look up saved rows in a live table, and return two arrays.
+
+    The first has the live row number of each of `rows.fids` and then of `rows.removed`, negative if there is none. The
+    second is True for each of `rows.fids` whose live row has another time, or other bits in its weights or state.
+    """
     table.check_delta_shape(rows)
     fids = np.concatenate([rows.fids, rows.removed])
     numbers = np.empty(fids.size, np.int64)

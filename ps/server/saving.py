@@ -56,7 +56,7 @@ def save_blocks(
 
 
 def has_no_data_changes(before: Block, blocks: Sequence[Block]) -> bool:
-    """Return whether the updates in `blocks` change only version and leadership numbers since `before`."""
+    """Return whether the updates in `blocks` change no parameters, offsets, owners or event time since `before`."""
     last = blocks[-1]
     return (
         dict(last.positions) == dict(before.positions)

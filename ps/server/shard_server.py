@@ -82,12 +82,13 @@ class ShardServer(ShardAccess):
         self._connect = connect
         self._node = node
         self._limits = limits or ShardServerLimits()
+        # This shard's share of its machine's memory, if the last restore() or follow() gave one.
         self._share_bytes: int | None = None
         self._prepare = prepare
         self.process = uuid.uuid4().hex
         self._fingerprint = code_fingerprint()
 
-        self._command_lock = FairLock()
+        self._command_lock = FairLock()  # held during a role change, and taken before `_lock`
         self._lock = threading.Lock()  # protects the held shard and the next four attributes
         self._term = 0
         self._replication: Replication | None = None
@@ -97,8 +98,10 @@ class ShardServer(ShardAccess):
         self._last_rollback: tuple[int, RollbackResult] | None = None
 
         self._seal_requested_s = clock.monotonic_s()
-        # Layers with their own pace wait for a coordinator, because only it can give all shards one version.
+        # The `layers` of a version that this server seals without a coordinator: None if every version has the dense
+        # variables, and else OMITTED, because only a coordinator can make all shards publish them in one version.
         self._unattended_layers: Layers | None = None
+        # When each kind of work last made progress. Threads update it without a lock, so hello() reads a copy.
         self._last_work_s: dict[Work, float] = {}
 
     def hello(self) -> ShardServerStatus:
@@ -186,7 +189,8 @@ class ShardServer(ShardAccess):
             if self._held_shard is not None and saved is not None:
                 crash_point("follow.drop_committed")
                 self._held_shard.uncommitted.drop_through(saved)
-            if self._replication is None or self._followed != (leader, spec, shards):
+            is_repeated = self._replication is not None and self._followed == (leader, spec, shards)
+            if not is_repeated:
                 crash_point("follow.stop")
                 self._stop_following()
                 crash_point("follow.start")
@@ -206,6 +210,8 @@ class ShardServer(ShardAccess):
         with self._command_lock:
             crash_point("lead.accept_term")
             self._accept_term(term)
+            # Fail before replication stops if there is no shard. It is looked up again below, because replication may
+            # replace it until then.
             self._require_loaded_shard("lead")
             with self._lock:
                 crash_point("lead.stop_following")
@@ -244,7 +250,7 @@ class ShardServer(ShardAccess):
         is_time = self._clock.monotonic_s() >= self._seal_requested_s + after_s
         if held is None or not held.is_leader or not is_time:
             return None
-        return held.seal(None, self._clock.now_us(), self._unattended_layers)
+        return held.seal(epoch=None, sealed_us=self._clock.now_us(), layers=self._unattended_layers)
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         self._accept_term(term)
@@ -278,18 +284,19 @@ class ShardServer(ShardAccess):
                     return last_result
             if not manifest.shards:  # only the offsets change
                 held.replace_positions(present.positions, manifest.positions, generation, epoch)
-                self._last_rollback = (generation, RollbackResult(0, 0))
-                return RollbackResult(0, 0)
+                result = RollbackResult(rows_changed=0, rows_removed=0)
+                self._last_rollback = (generation, result)
+                return result
 
-            state = held.change_token_at(shard_chain(present, held.number).positions)
+            change_token = held.change_token_at(shard_chain(present, held.number).positions)
             crash_point("shard_rollback.compare")
             comparison = Comparison(
                 held, partial(self._restore_shard, manifest, held.spec, held.shards)
             )
             result = comparison.summary(self._limits.rollback_bytes)
-            # The coordinator cannot write a base snapshot from a shard without files.
-            # Such a shard is at epoch 0, and then even a large rollback is applied here.
-            if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
+            # A rollback that is too large is left to the coordinator, which writes base snapshots instead. It cannot do
+            # so if a shard of the checkpoint has no files, and then even a large rollback is applied here.
+            if result.is_too_large and manifest.includes_all_shards:
                 return result
 
             crash_point("shard_rollback.load")
@@ -302,7 +309,7 @@ class ShardServer(ShardAccess):
 
             write = partial(comparison.apply, earlier, self._progress_hook("load"))
             crash_point("shard_rollback.apply")
-            held.roll_back(earlier, write, generation, epoch, state)
+            held.roll_back(earlier, write, generation, epoch, change_token)
             self._last_rollback = (generation, result)
         return result
 
@@ -368,12 +375,12 @@ class ShardServer(ShardAccess):
         if following is not None:
             following.join(_CLOSE_S)
 
-    # See ps.server.replication for how a standby starts.
-
     def _start_following(
         self, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> None:
+        """Start a thread that replicates the leader. The caller holds `_lock`."""
         held = self._held_shard
+        # A former leader's copy may hold updates that were never published, so it cannot continue as a standby.
         keeps_copy = (
             held is not None and (held.spec, held.shards) == (spec, shards) and not held.was_leader
         )
@@ -389,6 +396,7 @@ class ShardServer(ShardAccess):
                 self._prepare,
                 spec,
                 shards,
+                # A kept copy is rebuilt only after a gap, and then from the checkpoint that is newest at that time.
                 manifest=None if keeps_copy else manifest,
                 newest=keeps_copy,
             ),
@@ -418,7 +426,9 @@ class ShardServer(ShardAccess):
             before.close()
 
     def _make_concurrent_shard(self, shard: Shard, shards: int) -> ConcurrentShard:
-        rows_bytes = min(filter(None, (self._limits.rows_bytes, self._share_bytes)), default=None)
+        """Wrap a shard. Its default memory limit is the smaller of the server's limit and share, if either is set."""
+        limits_bytes = [limit for limit in (self._limits.rows_bytes, self._share_bytes) if limit]
+        rows_bytes = min(limits_bytes, default=None)
         limits = replace(self._limits, rows_bytes=rows_bytes)
         return ConcurrentShard(self._instance, shard, shards, limits, self._progress_hook("seal"))
 
@@ -435,6 +445,7 @@ class ShardServer(ShardAccess):
         )
 
     def _progress_hook(self, work: Work) -> Callable[[], None]:
+        """Return a callback that records progress on this kind of work, for the `idle_s` of hello()."""
         return lambda: self._last_work_s.update({work: self._clock.monotonic_s()})
 
     def _require_loaded_shard(self, to: str) -> ConcurrentShard:

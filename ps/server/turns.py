@@ -31,6 +31,7 @@ class TurnOrder:
     """
 
     def __init__(self) -> None:
+        # The tokens of the turns that have ended, newest first.
         self._tokens: deque[int] = deque(maxlen=_RECENT_TOKENS)
         self._changed = threading.Condition()
 
@@ -89,9 +90,8 @@ class Meeting:
             is_new = previous is None or previous.attempt < arrival.attempt
             if is_new and arrival.generation == self._generation:
                 self._latest[arrival.member] = arrival
-                if len(self._latest) == arrival.members and all(
-                    map(self._is_ready, self._latest.values())
-                ):
+                has_everyone_arrived = len(self._latest) == arrival.members
+                if has_everyone_arrived and all(map(self._is_ready, self._latest.values())):
                     self._agreed = dict(sorted(self._latest.items()))
                     self._changed.notify_all()
 

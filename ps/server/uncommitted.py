@@ -6,6 +6,9 @@ series of blocks between two such boundaries.
 
 Large dense variables (layers) are part of only some blocks. A block that `lacks_layers` has offsets that are ahead of
 the layers before it, so a checkpoint cannot end there.
+
+For example, if the versions 1 to 6 are merged while a save that ended at 2 is uncommitted, they become the blocks 1-2
+and 3-6. The next save can then start either before 1 or after 2, depending on whether that commit succeeds.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ _SAVES_REMEMBERED = 8
 class SealedBlock:
     """An incremental model update, with each table's row count after the update is applied.
 
-    merging: While later updates can still be merged into this one, it holds the rows instead of `block`.
+    merging: The changed rows by table, while later updates can still be merged into this one in place. `block` then has
+        no rows, and finish() supplies them. It is empty for any other update.
     """
 
     block: Block
@@ -66,9 +70,10 @@ class UncommittedBlocks:
     ) -> None:
         self._max_bytes = max_bytes
         self._max_blocks = max_blocks
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # held to change `_begin`, `_blocks` or `_saves`
         # Merging changes an update in place, so none may be taken or dropped meanwhile. Taken before _lock.
         self._merge_lock = threading.Lock()
+        # `_begin` has only the metadata of the last saved version. Each of `_blocks` builds on the one before it.
         self._begin = SealedBlock(begin.head, begin.rows)
         self._blocks: list[SealedBlock] = []
         self._saves: deque[Cursor] = deque(maxlen=_SAVES_REMEMBERED)
@@ -96,7 +101,7 @@ class UncommittedBlocks:
             self._blocks.append(SealedBlock(block, rows))
 
     def fill_gap(self, to: Cursor) -> None:
-        """Append an empty update that ends at model version `to`, so that the versions have no gap."""
+        """Append an empty update that ends at model version `to`, unless the newest update already ends there."""
         with self._lock:
             newest = self._blocks[-1] if self._blocks else self._begin
             at = newest.block.cursor
@@ -108,12 +113,14 @@ class UncommittedBlocks:
         """Drop the updates up to model version `after`, now saved. Return False if none ends there."""
         with self._merge_lock, self._lock:
             self._split_at(after)
-            number = self._count_blocks_up_to(after)
-            if number:
-                last_saved = self._blocks[number - 1]
+            saved_count = self._count_blocks_up_to(after)
+            if saved_count is None:
+                return False
+            if saved_count > 0:
+                last_saved = self._blocks[saved_count - 1]
                 self._begin = SealedBlock(last_saved.head, last_saved.rows)
-                del self._blocks[:number]
-            return number is not None
+                del self._blocks[:saved_count]
+            return True
 
     def take(
         self, after: Cursor, upto: int | None = None
@@ -134,8 +141,9 @@ class UncommittedBlocks:
 
                 before = self._blocks[saved_count - 1] if saved_count else self._begin
                 epochs = [entry.block.epoch for entry in self._blocks]
-                end = epochs.index(upto) + 1 if upto in epochs else None
-                blocks = self._blocks[saved_count : _count_resumable(self._blocks[:end])]
+                requested_count = epochs.index(upto) + 1 if upto in epochs else len(epochs)
+                resumable_count = _count_resumable(self._blocks[:requested_count])
+                blocks = self._blocks[saved_count:resumable_count]
                 if blocks:
                     self._saves.append(blocks[-1].block.cursor)
 
@@ -152,9 +160,12 @@ class UncommittedBlocks:
         """Return the memory of the updates that follow the last save."""
         with self._lock:
             run = self._runs_between_saves(self._blocks)[-1]
-        sets = [changes for entry in run for changes in entry.merging.values()]
-        merged = sum(len(rows) * changed_row_bytes(rows.width, rows.state_width) for rows in sets)
-        return merged + sum(block_bytes(entry.block) for entry in run)
+        merging_bytes = sum(
+            len(changes) * changed_row_bytes(changes.width, changes.state_width)
+            for entry in run
+            for changes in entry.merging.values()
+        )
+        return merging_bytes + sum(block_bytes(entry.block) for entry in run)
 
     def needs_merge(self) -> bool:
         """Return whether the unmerged model updates are numerous or large enough to need merging."""
@@ -162,7 +173,7 @@ class UncommittedBlocks:
             size = sum(block_bytes(sealed.block) for sealed in self._blocks)
             count = len(self._blocks)
         are_too_many = count > max(self._max_blocks, 2 * _KEPT_APART)
-        can_merge = count > _KEPT_APART + 1
+        can_merge = count - _KEPT_APART >= 2  # a merge needs two blocks that are not kept apart
         return are_too_many or (size > self._max_bytes and can_merge)
 
     def merge(self) -> None:
@@ -170,11 +181,13 @@ class UncommittedBlocks:
         if not self._merge_lock.acquire(blocking=False):
             return  # publishing must not wait for a save
         try:
-            # The next save may have to end at the last update with layers.
-            # Only add() and fill_gap() can change the list meanwhile, and they only append.
+            # These copies need no lock. Only add() and fill_gap() can change the list meanwhile, and they only append.
             older = self._blocks[:-_KEPT_APART]
-            end = _count_resumable(self._blocks[:])
-            runs = self._runs_between_saves(older[:end]) + self._runs_between_saves(older[end:])
+            resumable_count = _count_resumable(self._blocks.copy())
+
+            # The next save may have to end at the last update with layers, so no run may cross that either.
+            runs = self._runs_between_saves(older[:resumable_count])
+            runs += self._runs_between_saves(older[resumable_count:])
             for run in runs:
                 if len(run) > 1:
                     self._replace_run(run, self._merge_run(run))
@@ -193,13 +206,16 @@ class UncommittedBlocks:
     def _merge_run(self, run: list[SealedBlock]) -> SealedBlock:
         """Merge updates into the first one, without copying the rows that it has already merged."""
         header = merge_blocks([block_header(entry.block) for entry in run])
+        # The first entry's rows are either in `merging` already, or in its block. finish() puts those of each later
+        # entry into its block.
         merging = dict(run[0].merging)
         for entry in (run[0], *map(SealedBlock.finish, run[1:])):
             for name, rows in entry.block.tables.items():
                 if name not in merging:
-                    widths = rows.weights.shape[1], rows.state.shape[1]
-                    expected = 2 * self._max_bytes // changed_row_bytes(*widths)
-                    merging[name] = ChangeSet(*widths, expected=expected)
+                    width = rows.weights.shape[1]
+                    state_width = rows.state.shape[1]
+                    expected_rows = 2 * self._max_bytes // changed_row_bytes(width, state_width)
+                    merging[name] = ChangeSet(width, state_width, expected=expected_rows)
                 merging[name].merge_newer(rows)
         return SealedBlock(header, run[-1].rows, merging)
 
@@ -210,15 +226,17 @@ class UncommittedBlocks:
         return merged
 
     def _split_at(self, saved: Cursor) -> None:
-        """Make a merged update follow a saved version within it, as a standby must after a slow checkpoint.
+        """Split a merged update in two if the version `saved` lies within it.
 
-        The update holds full values, so it applies to any version that it covers.
+        A standby needs this, because it may merge versions before it learns where the leader's save has ended. For
+        example, with `saved` at 4, the update 3-6 becomes an empty update 3-4, and an update 5-6 with all the rows.
+        That is correct, because an update holds full values, and so applies to any version that it covers.
         """
         for i, entry in enumerate(self._blocks):
             block = entry.block
             is_within = block.previous_cursor.epoch < saved.epoch < block.epoch
             if entry.merging and is_within and saved.generation == block.generation:
-                # The offsets at that version are unknown. Without any, the next save cannot be skipped.
+                # The offsets at that version are unknown. Empty ones look like a change, so no save is skipped.
                 head = replace(entry.head, epoch=saved.epoch, positions={})
                 rest = replace(entry, block=replace(block, after=saved))
                 self._blocks[i : i + 1] = [SealedBlock(head, entry.rows), rest]

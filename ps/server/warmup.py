@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table import TableSpec
 
+# The synthetic feature IDs per slot.
 _ROWS = 8
+# A feature ID holds its slot above this many bits.
 _SLOT_BITS = 48
 
 
@@ -66,6 +68,7 @@ def synthetic_fids(table: TableSpec) -> U64:
 
 
 def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
+    """Return a push at offset `step` that updates every table and dense variable. Its values do not matter."""
     rows = {}
     state = {}
     for table in shard.spec.tables:
