@@ -12,6 +12,10 @@ A worker (also called a reader) repeats each report until the response is a Wind
 
 The *horizon* is the latest tick whose events the shards may hold. A worker whose next record is earlier is *behind*. A
 worker that times out is *skipped*: it trains up to the horizon on its own, and then rejoins the others.
+
+For example, let the next records of the workers A and B have the ticks 10 and 12, and let their batches fill up after
+the ticks 15 and 20. Once both are waiting, the window from 10 to 15 opens, unless a budget ends it earlier. The horizon
+moves to 15 at once or, if the window has a barrier, after both workers have reported "read".
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ _FIRST_SHARE = 1 / 8
 _LONGEST_TICKS = 1_800 // TICK_S
 # Smaller batches cost more in calls than they gain in freshness.
 _SMALLEST_BATCH = 8
-# Counts are reported at powers of two, so the true count is on average this much higher.
+# A report has ticks only at powers of two, so the true count of examples up to a tick is on average this much higher.
 _UNREPORTED = 1.4
 # The weight of the newest window in the moving average `spread_s`.
 _SPREAD_RATE = 1 / 64
@@ -48,7 +52,8 @@ class Membership:
 
     partitions_in_job: The total over all workers. stage: Increases when the job moves on to other partitions.
     batch_size: The size that the workers share while the model is young. If None, each trains on full batches.
-    drift_ticks: The minimum time window, in 2 s units. If None, count and history features determine it.
+    drift_ticks: How many ticks a window extends beyond its first, at least. If None, the job's statistics and
+        histories decide: a window is limited for their sake, and has a barrier if it spans several ticks.
     timeout_s: How long the other workers wait for an unresponsive worker.
     """
 
@@ -104,7 +109,12 @@ class TrainedProgress(NamedTuple):
 
 @dataclass(slots=True)
 class _WorkerState:
-    """The aligner's record of one worker. `is_skipped` means that other workers no longer wait for it."""
+    """The aligner's record of one worker.
+
+    state: A worker that has just registered counts as "working", so that the others wait for its first request.
+    report: Its last "waiting" report, if any.
+    is_skipped: Whether the other workers no longer wait for it.
+    """
 
     partitions: set[str]
     last_report_s: float
@@ -176,15 +186,18 @@ class Aligner:
             reader.is_skipped = False
         self._advance_window(now_s, records)
 
-        # "idle" and "read" reports get the open window as an acknowledgement, unless "read" must wait at the barrier.
-        window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
+        window: Window | None
         if report.state == "waiting":
+            # The worker collects the window that it was granted, by this call or by another worker's.
             window = reader.window
             reader.window = None
             if window is not None:
                 window = self._grant_window(window, report, records)
         elif report.state == "read" and not reader.is_skipped and self._is_any_worker_reading():
-            window = None
+            window = None  # it waits at the barrier
+        else:
+            # The open window only acknowledges the report.
+            window = Window(self._window.end, is_behind=reader.is_skipped)
 
         if window is None and self._blocked_s is None:
             self._blocked_s = now_s
@@ -194,11 +207,12 @@ class Aligner:
         """Update the worker skew metrics, and return the worker's time window with a batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         ticks = [reader.tick for reader in self._readers.values() if reader.state != "idle"]
-        slowest = min(tick for tick in ticks if tick is not None)
-        # This is the latest tick that the worker's batch can reach.
-        foremost = max(min(window.end, report.fits_until), report.ticks[0])
-        # Readers in different passes over the stream are not compared.
-        spread_s = (foremost - slowest) * TICK_S if foremost - slowest <= MOST_TICK else 0
+        slowest_tick = min(tick for tick in ticks if tick is not None)
+        last_tick_of_batch = max(min(window.end, report.fits_until), report.ticks[0])
+        spread_ticks = last_tick_of_batch - slowest_tick
+        # No event time exceeds MOST_TICK, so a larger spread means that the workers are in different passes over the
+        # stream. They are not compared.
+        spread_s = spread_ticks * TICK_S if spread_ticks <= MOST_TICK else 0
         self.spread_s += _SPREAD_RATE * (spread_s - self.spread_s)
         if window.is_behind and self._rules.drift_ticks is None:
             self.batches_behind += 1
@@ -213,24 +227,29 @@ class Aligner:
     def _register_worker(
         self, key: tuple[int, str], member: Membership, now_s: float, trained: TrainedProgress
     ) -> None:
-        """Register a worker, and remove its partitions from their previous owners."""
+        """Register a worker, and remove its partitions from their previous owners.
+
+        A worker of an earlier stage is ignored. The first worker of a later stage discards all workers and the window.
+        """
         if self._rules is not None and member.stage < self._rules.stage:
             return
         if self._rules is None or member.stage > self._rules.stage:
             self._readers.clear()
             self._window = Window(-1)
             self._awaited_partitions = 0
-            # Some workers may have been behind when the job stopped or this shard failed.
-            self._horizon = (
-                trained.event_ts_us // (TICK_S * 1_000_000) + 1 if trained.records else -1
-            )
+            # Some workers may have been behind when the job stopped or this shard failed, so the horizon starts at the
+            # latest event that the shard has trained on.
+            latest_tick = trained.event_ts_us // (TICK_S * 1_000_000) + 1  # ticks start at 1
+            self._horizon = latest_tick if trained.records else -1
         self._rules = member
         self._blocked_s = None
 
-        # A partition belongs to the worker with the highest fencing token, which is the first part of its key.
-        joining = _WorkerState(set(member.partitions), now_s)
+        # A partition belongs to the worker with the highest fencing token, and in a tie to the joining worker.
+        generation, _ = key
+        joining = _WorkerState(set(member.partitions), last_report_s=now_s)
         for other_key, other in list(self._readers.items()):
-            if other_key[0] > key[0]:
+            other_generation, _ = other_key
+            if other_generation > generation:
                 joining.partitions -= other.partitions
             elif not other.partitions.isdisjoint(member.partitions):
                 other.partitions -= set(member.partitions)
@@ -240,7 +259,8 @@ class Aligner:
         if joining.partitions:
             self._readers[key] = joining
 
-        if self._window.end < 0:
+        has_opened_window = self._window.end >= 0
+        if not has_opened_window:
             self._awaited_partitions = member.partitions_in_job
 
     def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
@@ -259,14 +279,16 @@ class Aligner:
         reader.report = report
         reader.window = None
         reader.must_read = False
-        # A skipped worker rejoins once it has reached the horizon.
-        reader.is_skipped &= tick < self._horizon
+        if tick >= self._horizon:
+            reader.is_skipped = False  # a skipped worker rejoins once it has reached the horizon
         reader.state = "waiting"
 
-        is_within = self._begin <= tick <= window.end and not window.has_barrier
+        # A window with a barrier admits only the workers with which it opened.
+        can_join_window = self._begin <= tick <= window.end and not window.has_barrier
         if reader.is_skipped:
+            # It trains alone on the ticks before the horizon.
             reader.window = Window(self._horizon - 1, is_behind=True)
-        elif is_within and not self._has_earlier_waiter():
+        elif can_join_window and not self._has_earlier_waiter():
             reader.window = Window(window.end, is_behind=self._is_behind(tick))
         if reader.window is not None:
             reader.state = "working"
@@ -280,7 +302,8 @@ class Aligner:
 
         if self._is_any_worker_reading():
             return
-        if self._window.has_barrier and self._horizon < self._window.end:
+        is_barrier_closed = self._window.has_barrier and self._horizon < self._window.end
+        if is_barrier_closed:
             # All workers have read their statistics, so they may push.
             self._horizon = self._window.end
             self._blocked_s = None
@@ -307,13 +330,15 @@ class Aligner:
         awaited = self._awaited_workers()
         live = [reader for reader in awaited if reader.state == "waiting" and reader.is_live]
         longest_waiter = min(live, key=lambda reader: reader.waiting_since_s, default=None)
-        is_urgent = (
+        has_live_worker_timed_out = (
             longest_waiter is not None and now_s - longest_waiter.waiting_since_s > timeout_s
         )
 
         for reader in awaited:
             is_silent = reader.state != "idle" and now_s - reader.last_report_s > timeout_s
-            delays_live_stream = is_urgent and _is_behind_in_event_time(reader, longest_waiter)
+            delays_live_stream = has_live_worker_timed_out and _is_behind_in_event_time(
+                reader, longest_waiter
+            )
             if (is_overdue and is_silent) or delays_live_stream:
                 reader.is_skipped = True
                 reader.must_read = False
@@ -360,7 +385,11 @@ class Aligner:
 
 
 def _choose_window_end(begin: int, reports: list[Report], rules: Membership, records: int) -> int:
-    """Return the last tick of a window, so that each worker has one batch and all stay within their budget."""
+    """Return the last tick of a window that opens at the tick `begin`.
+
+    It is the earliest of three limits: no worker has more than one batch, all workers together stay within the budget
+    of examples in flight, and statistics do not get too stale. However, it is at least `drift_ticks` after `begin`.
+    """
     end = min(report.fits_until for report in reports)
     if rules.batch_size is not None:
         budget = _in_flight_budget(rules.batch_size, records, len(reports))
@@ -387,7 +416,7 @@ def _in_flight_budget(batch_size: int, records: int, workers: int) -> float:
 
 
 def _is_behind_in_event_time(reader: _WorkerState, waiting: _WorkerState | None) -> bool:
-    """Return whether the worker `reader` is behind the worker `waiting` in event time."""
+    """Return whether `reader` is behind the worker `waiting`. An idle worker is not, and one without a tick is."""
     if waiting is None or waiting.tick is None or reader.state == "idle":
         return False
     return reader.tick is None or reader.tick < waiting.tick
@@ -402,7 +431,9 @@ def _estimate_window_end_tick(reports: list[Report], examples: float) -> int:
     )
 
     order = np.argsort(ticks, kind="stable")
-    position = np.searchsorted(np.cumsum(added_examples[order]) * _UNREPORTED, examples)
+    examples_up_to_tick = np.cumsum(added_examples[order]) * _UNREPORTED
+    position = np.searchsorted(examples_up_to_tick, examples)
     if position < len(order):
         return int(ticks[order[position]])
+    # The workers have fewer examples than that, so the result limits none of their batches.
     return max(report.fits_until for report in reports)

@@ -34,13 +34,14 @@ def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> 
     rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
     fields: The number of embeddings per example. All are assumed to have shifted the logit equally.
     """
-    pulled = gradients.projections
-    if pulled is None:
+    projections = gradients.projections  # each gradient's dot product with its pulled row
+    if projections is None:
         return gradients
     grads = as_kernel_input(gradients.grads)
     counts = as_kernel_input(gradients.counts)
     flat = rows.ravel()
-    compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(pulled), fields)
+    # The kernel replaces the rows in `flat` with the corrected gradients.
+    compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(projections), fields)
     return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
 
 

@@ -34,10 +34,10 @@ def shard_digest(base: Block) -> str:
 
     for name, variable in sorted(base.dense.items()):
         if name.startswith(EXTREMES) and not variable.weights.any():
-            continue  # an earlier release's store gets it empty, and keeps the digest
+            continue  # an earlier release's store gets this variable as zeros, which must not change its digest
         digest.update(name.encode())
         digest.update(variable.weights.tobytes())
-        # A migration adds only empty sketches (ps.store.changes.migration), and keeps the digest.
+        # Migrating an earlier release's store adds empty sketches to the quantiles. They must not change its digest.
         if name != QUANTILES or variable.state.any():
             digest.update(variable.state.tobytes())
 
@@ -49,12 +49,12 @@ def shard_digest(base: Block) -> str:
 def _digest_rows(digest: xxhash.xxh3_128, name: str, rows: TableDelta) -> None:
     order = np.argsort(rows.fids)
     digest.update(name.encode())
-    weights, sort_keys = np.hsplit(
-        rows.weights, [width_without_sort_keys(name, rows.weights.shape[1])]
-    )
+    # The rows of some state tables end with event sort keys. For all other tables, `sort_keys` has no columns.
+    sort_keys_at = width_without_sort_keys(name, rows.weights.shape[1])
+    weights, sort_keys = np.hsplit(rows.weights, [sort_keys_at])
     for array in (rows.fids, rows.last_seen_s, weights, rows.state):
         digest.update(array[order].tobytes())
-    # A migration adds only zeros (ps.store.changes.migration), and keeps the digest.
+    # Migrating an earlier release's store adds sort keys of zero. They must not change its digest.
     if sort_keys.view(np.uint32).any():
         digest.update(sort_keys[order].tobytes())
 

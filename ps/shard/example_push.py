@@ -99,18 +99,22 @@ def train_on_examples(
 ) -> F32:
     """Train on the examples, and return the probabilities predicted before each update, float32[n].
 
-    Call check_optimizer() and Table.check_capacity() first. See DenseStore.apply for `version`. Raises ShapeError
-    or NonFiniteGradientError before any state changes.
+    Call check_optimizer() and Table.check_capacity() first. Raises ShapeError or NonFiniteGradientError before any
+    state changes.
+
+    now_s: The shard's event time. salt: The seed of this batch's random draws.
+    version: The number of pushes that the shard has applied, which shows how stale the examples' `origin` is.
     """
     check_examples(table.spec, examples)
-    vectors = None if examples.vectors is None else examples.vectors.grads
+    # `vectors` holds the rows' gradients from the model's other layers. They are applied after the examples.
+    vector_grads = None if examples.vectors is None else examples.vectors.grads
     for name, array in (
         ("dense inputs", examples.inputs),
         ("labels", examples.labels),
         ("values", examples.values),
         ("importance", examples.importance),
         ("logits", examples.logits),
-        (f"table {examples.table!r}", vectors),
+        (f"table {examples.table!r}", vector_grads),
     ):
         if array is not None:
             check_gradient(name, array)
@@ -140,7 +144,8 @@ def train_on_examples(
 class ShardSteps:
     """A run of single examples on a shard, which records their stream offsets only at the end.
 
-    Each step changes the shard exactly as a push of that one example would. See ExampleStepper for `example`.
+    Each step changes the shard exactly as a push of that one example would. `example` is a batch of one, whose arrays
+    the caller refills before each step (see ExampleStepper).
     """
 
     def __init__(
@@ -191,7 +196,8 @@ class ShardSteps:
     def finish(self, span: Span) -> None:
         """Record the offsets of the examples, and free expired rows."""
         count = span.end - span.begin
-        # train_one() has counted the records, and advance() counts them again.
+        # train_one() has counted each record, because the next one's random seed depends on that count. advance()
+        # counts them again. The event times of 0 leave the shard's clock as it is.
         self._progress.records -= count
         self._progress.advance((span,), generation=0, event_ts_us=0, ingest_us=None)
         self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
@@ -201,7 +207,8 @@ def _read_kalman_state(dense: DenseStore, examples: ExamplePush) -> KalmanState:
     """Return the Kalman filter state that is kept in dense variables. Raises ShapeError if it is incomplete."""
     fields = examples.fields
     _, all_gains, _ = dense.kernel_args(GAINS)
-    gains = all_gains[2:]  # a gain has two values, and the first gain belongs to no field
+    # A gain is a factor of one field's step size. It takes two values, and the first gain belongs to no field.
+    gains = all_gains[2:]
     if gains.size != 2 * fields:
         raise ShapeError(
             f"the examples have {fields} fields, but dense variable {GAINS!r} has {gains.size // 2}"
@@ -214,4 +221,5 @@ def _read_kalman_state(dense: DenseStore, examples: ExamplePush) -> KalmanState:
             )
         return NO_KALMAN_STATE._replace(gains=gains)
     _, words, hyper = dense.kernel_args(examples.known)
-    return KalmanState(base_rate=words, gains=gains, horizon=float(hyper[1]))
+    horizon = float(hyper[1])  # the hyperparameters of a RunningMean start with group and horizon
+    return KalmanState(base_rate=words, gains=gains, horizon=horizon)

@@ -80,26 +80,30 @@ def is_next_block(block: Block, progress: Progress, tables: Tables) -> bool:
     if block.epoch <= progress.epoch and has_same_leader:
         return False
 
-    # An incremental block must follow the reader's cursor exactly. A reader at epoch 0 has applied no block yet, so the
-    # last branch compares only its epoch, and not its generation.
     if block.base:
         if any(len(table) for table in tables.values()):
             raise SpecError(
                 "a base snapshot can be applied only to an empty shard; create a new shard"
             )
-    elif block.previous_cursor != progress.cursor and progress.epoch > 0:
-        if not has_same_leader:
-            # A restored shard may be behind its reader, so the reader needs a full base block.
-            raise ForeignBlockError(
-                f"a model update from leader generation {block.generation} follows version "
-                f"{block.previous_cursor.epoch} of generation {block.previous_cursor.generation}, but this reader has "
-                f"version {progress.epoch} of generation {progress.generation}; reload from a base "
-                "snapshot"
-            )
-        raise BlockGapError(block.shard, progress.epoch + 1, block.previous_cursor.epoch + 1)
-    elif block.previous_cursor.epoch != progress.epoch:
-        raise BlockGapError(block.shard, progress.epoch + 1, block.previous_cursor.epoch + 1)
-    return True
+        return True
+
+    # An incremental block must follow the reader's cursor exactly. However, a reader at epoch 0 has applied no block
+    # yet, so its generation does not matter.
+    previous = block.previous_cursor
+    has_applied_block = progress.epoch > 0
+    is_next = previous == progress.cursor if has_applied_block else previous.epoch == progress.epoch
+    if is_next:
+        return True
+
+    if has_applied_block and not has_same_leader:
+        # A restored shard may be behind its reader, so the reader needs a full base block.
+        raise ForeignBlockError(
+            f"a model update from leader generation {block.generation} follows version "
+            f"{previous.epoch} of generation {previous.generation}, but this reader has "
+            f"version {progress.epoch} of generation {progress.generation}; reload from a base "
+            "snapshot"
+        )
+    raise BlockGapError(block.shard, progress.epoch + 1, previous.epoch + 1)
 
 
 def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseStore) -> None:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 
 _WORD_BYTES = 4
+# A feature ID holds its slot, the number of its feature, above this many bits.
 _SLOT_BITS = 48
 
 
@@ -73,6 +74,7 @@ def slot_settings(policy: SlotPolicy) -> str:
 
 
 def _matching_tables(shard: Shard, slot: int, table: str | None) -> list[TableSpec]:
+    """Return the named table's spec or, if `table` is None, those of the embedding tables that have the slot."""
     specs = shard.spec.tables
     if table is not None:
         matches = [spec for spec in specs if spec.name == table]
@@ -132,6 +134,7 @@ def _inspect_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
         present=row is not None,
         last_seen_s=None if row is None else row.last_seen_s,
         expires_s=None if row is None or ttl_s is None else row.last_seen_s + ttl_s,
+        # An ID without a row shows the weights that a pull would return for it.
         weights=(table.pull(fids)[0] if row is None else row.weights).tolist(),
         state=[] if row is None else row.state.tolist(),
         occurrences=table.admission.estimate_count(fid),
@@ -187,5 +190,6 @@ def _inspect_table_slot(
 
 def describe_optimizer(optimizer: Optimizer | MergeRule) -> str:
     """Describe an optimizer and its settings, using its name in job files."""
+    # For example, "Adam(learning_rate=0.1, ...)" becomes "adam (learning_rate=0.1, ...)", with the repr's own ")".
     _, _, settings = repr(optimizer).partition("(")
     return f"{optimizer.name} ({settings}"

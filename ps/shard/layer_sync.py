@@ -41,7 +41,10 @@ def has_large_layers(specs: Sequence[ShardSpec]) -> bool:
 
 
 def layer_interval_s(specs: Sequence[ShardSpec], setting_s: float | None) -> float | None:
-    """Return the time between two syncs of the layers, or None if every model version has them."""
+    """Return the time between two syncs of the layers, or None if every model version has them.
+
+    setting_s: The job's own interval, if it sets one. Otherwise large layers sync at the rate _BYTES_PER_S.
+    """
     if setting_s is None and has_large_layers(specs):
         return layer_bytes(specs) / _BYTES_PER_S
     return setting_s

@@ -25,8 +25,11 @@ _LAST_SECOND = (1 << 32) - 1
 class Progress:
     """A shard's training progress: its model version, fencing tokens, stream offsets and latest event time.
 
-    follows: The model version that the next update builds on, if that is not the preceding version.
-    ingest_us: When the oldest example of the version in progress was read. records: The sum of the offsets.
+    generation: The fencing token of the shard's leader.
+    follows: After a promotion, the model version that the first update builds on. Otherwise it is None.
+    ingest_us: When the oldest example of the version in progress was read.
+    positions: The first offset of each partition that has not been applied. records: The sum of those offsets.
+    owners: The fencing token of the worker that owns each partition.
     """
 
     generation: int
@@ -80,7 +83,7 @@ class Progress:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
         reached = self.positions.get(span.partition)
         # A partition's first span may begin at any offset.
-        if reached is None or span.begin == reached < span.end:
+        if reached is None or (span.begin == reached and span.end > reached):
             return True
         if span.end <= reached:
             return False
@@ -105,7 +108,10 @@ class Progress:
             self.owners[partition] = max(generation, self.owners.get(partition, generation))
 
     def begin_epoch(self, epoch: int | None) -> Cursor | None:
-        """Advance the model version. Return the version it builds on, or None if that is simply one less."""
+        """Advance the model version to `epoch`, or by one if that is None. Raises SpecError unless it increases.
+
+        Returns the version that the new one builds on. None stands for the preceding epoch of the same generation.
+        """
         before = self.cursor
         if epoch is not None and epoch <= before.epoch:
             raise SpecError(

@@ -35,11 +35,12 @@ class _IndexedRows:
 
     def __init__(self, missing: Table, parts: Sequence[tuple[U64, F32]]) -> None:
         """Index the rows. `missing` is an empty table that supplies the values of unknown feature IDs."""
-        fids = np.concatenate([fids for fids, _ in parts])
+        fids = np.concatenate([part_fids for part_fids, _ in parts])
         self._missing = missing
+        # Only the IDs are sorted, which spares a copy of the weights. `_fids[i]` has the row `_weights[_order[i]]`.
         self._order: I64 = np.argsort(fids)
         self._fids: U64 = fids[self._order]
-        weights = [weights for _, weights in parts]
+        weights = [part_weights for _, part_weights in parts]
         self._weights: F32 = weights[0] if len(parts) == 1 else np.concatenate(weights)
 
     def pull(self, fids: U64) -> F32:

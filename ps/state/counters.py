@@ -1,11 +1,13 @@
 """Windowed counters: their merge rule, and a decoder for inspection and export.
 
 A sliding window is estimated from two panes, the current and the previous one, each as long as the window. Times are
-stored as ticks that start at 1, so that 0 means never.
+stored as ticks of TICK_S seconds that start at 1, so that 0 means never. Tick t lies in the pane (t - 1) // window.
 
 An outcome is a view or a label. A row consists of these 32-bit words, in order:
-- TIMES ticks, and then the last tick of each outcome;
-- the mark of the last item, from `layout.mark_at`;
+- TIMES ticks: that of the last event, and that of the first event in the newer and in the older pane of the longest
+  window;
+- the last tick of each outcome;
+- a mark of the item that the ID last acted on, from `layout.mark_at`;
 - `layout.pairs` cells per window, from `layout.counts_at`: one per outcome, then PARTS per summed column. A cell has
   two words, for the newer and the older pane;
 - the event sort key, from `layout.order_at`.
@@ -30,15 +32,15 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32, F64, I64, U32
-    from trilith.ps.features import Features
+    from trilith.ps.features import FeatureDescription, Features
     from trilith.ps.kernels.counters import CounterLayout
 
-# The same as in ps.kernels.counters; a test compares the two.
-# A row starts with the last time, the first times of the two panes, and the last time of each outcome.
+# These constants are the same as in ps.kernels.counters; a test compares the two.
+# The words of a row's last time, and of its newer pane's first time. The older pane's is at FIRST + 1.
 LAST = 0
 FIRST = 1
 TIMES = 3
-# A summed column has PARTS words of PART_BITS bits, lowest first: COUNT_PARTS for its count, and the rest for its sum.
+# A summed column has PARTS cells of PART_BITS bits, lowest first: COUNT_PARTS for its count, and the rest for its sum.
 PART_BITS = 30
 COUNT_PARTS = 2
 PARTS = 6
@@ -48,6 +50,7 @@ FRACTION_BITS = 40
 _MARK_WORDS = 2
 # The largest magnitude that can be added to a sum. Six billion such numbers fit.
 LARGEST_NUMBER = 1e14
+# In the name of a statistic, one of these words follows the outcome.
 _MEASURES = frozenset({"count", "rate", "age", "since", "mean"})
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 
@@ -93,8 +96,9 @@ class WindowedCounters(MergeRule):
     @property
     def width(self) -> int:
         """The number of 32-bit words in a row of counters."""
-        cells = 2 * len(self.windows_s) * (self.outcomes + PARTS * len(self.numbers))
-        return TIMES + self.outcomes + _MARK_WORDS + cells + ORDER_WORDS
+        cells_per_window = self.outcomes + PARTS * len(self.numbers)
+        cell_words = 2 * len(self.windows_s) * cells_per_window
+        return TIMES + self.outcomes + _MARK_WORDS + cell_words + ORDER_WORDS
 
     @cached_property
     def layout(self) -> CounterLayout:
@@ -109,13 +113,17 @@ class WindowedCounters(MergeRule):
         return np.array(self.windows_s, np.int64) // TICK_S
 
     def columns_of(self, outcomes: Sequence[int | None]) -> tuple[int | None, ...]:
-        """Return the columns that form a row with only these outcomes, in this order. None is a new outcome."""
+        """Return the source column of each word of a row that has only these outcomes, in this order.
+
+        outcomes: Indexes of this rule's outcomes. None is a new outcome, whose words have the source None.
+        """
         layout = self.layout
         columns: list[int | None] = [*range(TIMES)]
         columns += [None if outcome is None else TIMES + outcome for outcome in outcomes]
         columns += range(layout.mark_at, layout.counts_at)
 
-        cells = [*outcomes, *range(self.outcomes, layout.pairs)]
+        summed_cells = range(self.outcomes, layout.pairs)
+        cells = [*outcomes, *summed_cells]
         for window in range(layout.windows):
             start = layout.counts_at + 2 * window * layout.pairs
             for cell in cells:
@@ -203,6 +211,7 @@ def encode_count_and_sum(numbers: F64) -> U32:
     high = np.where(is_negative, -high, high)
     high += low >> half_bits  # borrow 1 if the low half is negative
 
+    # The first two parts are the count. The mask below cuts each part down to its own bits.
     parts = (
         is_present.astype(np.int64),
         np.zeros_like(low),
@@ -216,19 +225,18 @@ def encode_count_and_sum(numbers: F64) -> U32:
 
 def total_counts(rule: WindowedCounters, rows: F32) -> I64:
     """Return undecayed counts, int64[n, windows, outcomes]. They are exact if the stream fits in the window."""
-    totals: I64 = _window_cells(rule, rows.view(np.uint32))[:, :, : rule.outcomes].sum(
-        axis=-1, dtype=np.int64
-    )
+    counts_by_pane = _window_cells(rule, rows.view(np.uint32))[:, :, : rule.outcomes]
+    totals: I64 = counts_by_pane.sum(axis=-1, dtype=np.int64)
     return totals
 
 
 def _window_cells(rule: WindowedCounters, words: U32 | I64) -> I64:
     """Return the counts and sums of each window's two panes, int64[n, windows, cells, 2]."""
-    cells = words[:, TIMES + rule.outcomes + _MARK_WORDS : rule.width - ORDER_WORDS].astype(
-        np.int64
-    )
-    pairs = rule.outcomes + PARTS * len(rule.numbers)
-    return cells.reshape(len(words), len(rule.windows_s), pairs, 2)
+    counts_at = TIMES + rule.outcomes + _MARK_WORDS
+    order_at = rule.width - ORDER_WORDS
+    cells = words[:, counts_at:order_at].astype(np.int64)
+    cells_per_window = rule.outcomes + PARTS * len(rule.numbers)
+    return cells.reshape(len(words), len(rule.windows_s), cells_per_window, 2)
 
 
 def decode_counters(
@@ -243,18 +251,24 @@ def decode_counters(
     shares = _pane_shares(words[:, LAST, np.newaxis], rule.window_ticks, now_s)
     counts = (cells[:, :, :n_outcomes] * shares).sum(axis=-1)
 
-    # Prefer the first time of the previous pane, if that pane has one.
-    first = np.where(words[:, FIRST + 1] > 0, words[:, FIRST + 1], words[:, FIRST])
-    times = words[:, TIMES : TIMES + n_outcomes]
+    # Prefer the first time of the older pane, if that pane has one.
+    older_first_ticks = words[:, FIRST + 1]
+    first_ticks = np.where(older_first_ticks > 0, older_first_ticks, words[:, FIRST])
+    last_ticks = words[:, TIMES : TIMES + n_outcomes]
     return CounterValues(
         windows_s=windows_s,
         outcomes=_outcome_names(features or (), n_outcomes),
         numbers=numbers,
-        first_s=np.where(first > 0, (first - 1) * TICK_S, -1),
-        last_s=np.where(times > 0, (times - 1) * TICK_S, -1),
+        first_s=_ticks_to_seconds(first_ticks),
+        last_s=_ticks_to_seconds(last_ticks),
         counts=counts,
         means=_decode_means(cells[:, :, n_outcomes:], shares),
     )
+
+
+def _ticks_to_seconds(ticks: I64) -> I64:
+    """Return the time at which each tick starts, or -1 for the tick 0, which means never."""
+    return np.where(ticks > 0, (ticks - 1) * TICK_S, -1)
 
 
 def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
@@ -262,10 +276,11 @@ def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
 
     last_ticks: int64[n, 1], the time of each row's last event, which lies in its newer pane.
     """
-    tick = np.maximum(now_s // TICK_S + 1, last_ticks)
-    panes_behind = (tick - 1) // window_ticks - (last_ticks - 1) // window_ticks
+    # Subtracting 1 from a tick gives the number of ticks since time 0. A row is never read before its last event.
+    elapsed = np.maximum(now_s // TICK_S + 1, last_ticks) - 1
+    panes_behind = elapsed // window_ticks - (last_ticks - 1) // window_ticks
     # The window covers all of the current pane, and this share of the one before it.
-    overlap = 1.0 - (tick - 1) % window_ticks / window_ticks
+    overlap = 1.0 - (elapsed % window_ticks) / window_ticks
 
     # If the clock has moved on by one pane, the newer stored pane is now the previous one. After two, neither counts.
     newer = np.select([panes_behind == 0, panes_behind == 1], [1.0, overlap], default=0.0)
@@ -283,10 +298,9 @@ def _decode_means(cells: I64, shares: F64) -> F64:
     # A negative sum is in two's complement, so its value is -1 minus that of its inverted bits.
     sums = parts[..., COUNT_PARTS:, :]
     part_mask = (1 << PART_BITS) - 1
-    is_negative = sums[..., -1:, :] > part_mask // 2
-    units = (
-        np.where(is_negative, part_mask - sums, sums) * place_values[: PARTS - COUNT_PARTS]
-    ).sum(axis=-2)
+    is_negative = sums[..., -1:, :] > part_mask // 2  # the top bit of the highest part
+    unsigned_parts = np.where(is_negative, part_mask - sums, sums)
+    units = (unsigned_parts * place_values[: PARTS - COUNT_PARTS]).sum(axis=-2)
     units = np.where(is_negative[..., 0, :], -1.0 - units, units)
 
     total = (units * shares).sum(axis=-1)
@@ -295,26 +309,34 @@ def _decode_means(cells: I64, shares: F64) -> F64:
 
 
 def _outcome_names(features: Features, count: int) -> tuple[str, ...]:
-    """Recover the outcome names from input names such as "item click rate 1h rank"."""
+    """Recover the names of `count` outcomes from the names of statistics, and number those that remain unknown."""
     names = ["views"]
     for feature in features:
         if feature.kind != "statistic":
             continue
-
-        # A name consists of the key ("a & b", or "a > b" if it is ordered), the outcome and the measure.
-        *ids, last = dict(feature.settings).get("ids", "").split(", ")
-        is_after = last == "after"
-        key = " > ".join(ids) if is_after else " & ".join([*ids, last])
-        words = feature.name.removeprefix(key).split(" ")
-        measure = next((position for position, word in enumerate(words) if word in _MEASURES), 0)
-        if words[measure] == "mean":
-            continue
-        outcome = " ".join(words[:measure]).strip()
+        outcome = _counted_outcome(feature)
         if outcome not in ("", "view", *names):
             names.append(outcome)
 
     placeholders = (f"label {number}" for number in range(len(names), count))
     return tuple([*names, *placeholders][:count])
+
+
+def _counted_outcome(statistic: FeatureDescription) -> str:
+    """Return the outcome in a statistic's name, or "" if the name has none or is that of a column's mean.
+
+    A name consists of a key, the outcome and a measure, as in "user & item" + " click" + " rate 1h". The setting `ids`
+    gives the key: "a, b" stands for "a & b", and "a, b, after" for the ordered key "a > b".
+    """
+    ids = dict(statistic.settings).get("ids", "").split(", ")
+    is_ordered = ids[-1] == "after"
+    key = " > ".join(ids[:-1]) if is_ordered else " & ".join(ids)
+
+    words = statistic.name.removeprefix(key).split(" ")
+    measure_at = next((position for position, word in enumerate(words) if word in _MEASURES), 0)
+    if words[measure_at] == "mean":
+        return ""
+    return " ".join(words[:measure_at]).strip()
 
 
 def _format_duration(seconds: int) -> str:

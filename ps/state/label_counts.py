@@ -40,7 +40,8 @@ class LabelCounts(MergeRule):
         rate = positive_weight / np.where(total_weight > 0, total_weight, np.inf)
         rare_share = np.minimum(rate, 1 - rate)
 
-        # Old examples fade: a row is scaled down to MOST_EXAMPLES examples, and to MOST_RARE of its rarer class.
+        # Old examples fade: a row is scaled down to at most MOST_EXAMPLES examples, of which at most MOST_RARE belong
+        # to its rarer class. `excess` is the larger of the two ratios of a count to its limit.
         excess = examples * np.maximum(rare_share / MOST_RARE, 1 / MOST_EXAMPLES)
         rows /= np.maximum(excess, 1)[:, None]
         return rows

@@ -14,9 +14,11 @@ from trilith.ps.state.event_order import ENTRY, ORDER_WORDS
 
 # The name of the dense variable with the quantiles of numeric inputs.
 QUANTILES = "quantiles"
+# For example: tally of 2 over 3600, 86400 s with sums of ["price"]
 _COUNTERS = re.compile(r"tally of (\d+) over ([\d, ]+) s(?: with sums of (.*))?")
-# Rows of these tables have one event order for each entry, or one for the whole row.
+# A row of these tables is a list of entries of ENTRY words, and has a sort key of ORDER_WORDS words for each entry.
 _ORDER_PER_ENTRY = ("@histories", "@attributes")
+# A row of these tables has one sort key.
 _ORDER_PER_ROW = ("@statistics", "@vectors")
 
 

@@ -1,6 +1,10 @@
 """Store the original string (name) of each feature ID in state tables (docs/design/state.md#names).
 
-Rows have a fixed width, so a long name is split across several tables under the same feature ID.
+Rows have a fixed width, so a long name is split across several tables under the same feature ID. Each float holds three
+bytes, lowest first, and a row is padded with zeros. There are three cases:
+- A name of under 48 bytes uses only the first table. The padding shows that it is complete.
+- A longer name fills the first table, continues in as many tables as it needs, and ends with the mark _END.
+- Without that mark, a longer name is truncated: it is too long for all tables, or a later table has evicted its row.
 """
 
 from __future__ import annotations
@@ -50,10 +54,11 @@ def name_table_specs(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
     """
     from trilith.ps.state.tables import state_table_spec
 
-    first, *others = (
-        state_table_spec(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items()
+    first, *continuations = (
+        state_table_spec(table, width, AttachToEmbedding(), ttl_s)
+        for table, width in _WIDTHS.items()
     )
-    return [first, *(replace(t, on_full="evict") for t in others)]
+    return [first, *(replace(spec, on_full="evict") for spec in continuations)]
 
 
 def filter_name_tables(tables: Iterable[str]) -> list[str]:
@@ -72,11 +77,12 @@ def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U
     # A name that fills its first row continues in the next tables.
     last_bytes = _rows_to_bytes(first_rows[:, -1:])[:, -1]
     long_names = np.flatnonzero(last_bytes)
+    # This maps the index of each name to its bytes that are not stored yet.
     rests = {index: texts[index][_FIRST_BYTES:] + _END for index in long_names.tolist()}
     for table in _CONTINUATIONS:
         if not rests:
             break
-        encoded[table] = fids[[*rests]], _bytes_to_rows([*rests.values()], _WIDTHS[table])
+        encoded[table] = fids[list(rests)], _bytes_to_rows(list(rests.values()), _WIDTHS[table])
         size = _WIDTHS[table] * _FLOAT_BYTES
         rests = {index: rest[size:] for index, rest in rests.items() if len(rest) > size}
     return encoded
@@ -85,10 +91,11 @@ def encode_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U
 def untruncated_name_mask(fids: U64, read: ReadRows) -> Bool:
     """Return a mask of the feature IDs whose original string is stored without truncation."""
     rows = read(_FIRST, fids)
-    is_complete: Bool = rows[:, 0] != 0
+    is_complete: Bool = rows[:, 0] != 0  # a missing name is all zeros
     # A name that fills its first row is complete only if its last chunk has the end mark.
     [long_names] = (rows[:, -1] >= _LAST_BYTE).nonzero()
     if len(long_names):
+        # Each chunk overwrites the result of the previous one.
         for _, places, raw in _iter_name_chunks(fids[long_names], read):
             is_complete[long_names[places]] = (raw == _END[0]).any(axis=1)
     return is_complete
@@ -110,10 +117,13 @@ def decode_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     # If all names are short, dropping the zero bytes unpacks them at once.
     rows = read(_FIRST, fids).astype("<u4", order="C")
     if not np.count_nonzero(rows[:, -1]):
-        # The last float of each row is unused, so it can hold a separator at which to split.
+        # The last float of each row is unused, so it can hold a terminator at which to split. The zero bytes are the
+        # padding, and the fourth byte of each word. They are deleted before _NUL is restored.
         rows[:, -1] = _END[0]
-        packed = rows.tobytes().translate(_RESTORE_NUL, b"\0").split(_END)[:-1]
-        return [text.decode(errors="ignore") for text in packed], [*map(bool, packed)]
+        joined = rows.tobytes().translate(_RESTORE_NUL, delete=b"\0")
+        short_texts = joined.split(_END)[:-1]
+        # A short name is complete unless it is missing.
+        return [text.decode(errors="ignore") for text in short_texts], [*map(bool, short_texts)]
 
     texts = [b""] * len(fids)
     for _, places, raw in _iter_name_chunks(fids, read):
@@ -160,6 +170,7 @@ def _iter_name_chunks(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]
 
 
 def _bytes_to_rows(texts: list[bytes], width: int) -> F32:
+    """Pack the first 3 * width bytes of each text into float32[n, width], padded with zeros."""
     raw = np.array(texts, f"S{width * _FLOAT_BYTES}").view(np.uint8)
     words = np.zeros((len(texts), width, 4), np.uint8)
     words[:, :, :_FLOAT_BYTES] = raw.reshape(len(texts), width, _FLOAT_BYTES)

@@ -76,22 +76,31 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     limit = cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     writable = rows.filter_writable(fids)
-    arguments = (
-        as_fids(fids[writable]),
-        as_kernel_input(updates[writable]).reshape(-1),
-        limit,
-        rows.clock_s,
-    )
+    writable_fids = as_fids(fids[writable])
+    flat_updates = as_kernel_input(updates[writable]).reshape(-1)
+
     # Each ID may free its own expired row, and evict up to two others.
     removed = rows.reserve_removals(3 * fids.size)
     add_counts = _load_add_counts()
-    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *arguments, removed, *scratch())
+    add_counts(
+        rows.arrays,
+        rows.layout,
+        rows.policies,
+        rows.epoch,
+        writable_fids,
+        flat_updates,
+        limit,
+        rows.clock_s,
+        removed,
+        *scratch(),
+    )
 
 
 def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> None:
-    """Write the rows that are new or whose TTL would end later. See AttachToEmbedding."""
+    """Write the rows of an attached table that are new, or whose TTL this update would make end later."""
     width = table.spec.width
-    due = ~table.contains(fids)
+    # These defaults hold for slots without a TTL. The loop below replaces them for the other slots.
+    must_write = ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
     # An update may have one extra word, the time of the ID's latest event, from which the TTL then runs.
     times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
@@ -106,14 +115,16 @@ def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> Non
         seen_s[in_slot] = now_s - ages_s
 
         # Skip the updates that have already expired, and those whose stored row lasts at least as long.
-        due[in_slot] = False
+        must_write[in_slot] = False
         for age_s in np.unique(ages_s[ages_s <= ttl_s]).tolist():
             of_age = in_slot[ages_s == age_s]
             expires_s = now_s - age_s + ttl_s
-            due[of_age] = ~table.rows.contains(fids[of_age], expires_s)
+            is_stored_until_then = table.rows.contains(fids[of_age], clock_s=expires_s)
+            must_write[of_age] = ~is_stored_until_then
 
-    if due.any():
-        table.upsert(fids[due], rows[due, :width], rows[due, :0], seen_s[due])
+    if must_write.any():
+        no_state = rows[must_write, :0]
+        table.upsert(fids[must_write], rows[must_write, :width], no_state, seen_s[must_write])
 
 
 def _merge_updates(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s: int) -> None:
@@ -125,6 +136,7 @@ def _merge_updates(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s
     updates = updates[writable]
 
     if isinstance(rule, EntryRule):
+        # Such updates are entries to add to a row, and may repeat an ID.
         fids, places = np.unique(fids, return_inverse=True)
         rows = table.pull(fids)
         rule.add(rows, places, np.array(updates))
@@ -157,7 +169,8 @@ class StateTables:
 
     def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:
         """Merge checked updates into their tables. Call this after applying the push's gradients."""
-        # Names are attached to embeddings, so those come first.
+        # An update of an embedding table only creates rows or renews their TTL. It comes first, because attached rows
+        # need those embeddings.
         for name in self._embeddings:
             if name in updates:
                 ensure_embeddings(self._tables[name], updates[name].fids, now_s)
@@ -180,6 +193,7 @@ class StateTables:
                 _merge_updates(table, rule, fids, rows, now_s)
 
     def _destinations(self, name: str, fids: U64) -> U64:
+        """Return the key of the row that each update goes to: its own ID, unless an EntryRule redirects it."""
         rule = self._tables[name].spec.rule
         if isinstance(rule, EntryRule) and len(fids):
             return rule.destinations(fids, lambda table, keys: self._tables[table].pull(keys))
@@ -192,7 +206,7 @@ class StateTables:
                 continue
             removed = self._tables[name].rows.take_new_removals()
             if removed.size:
-                # np.unique() would hold the GIL.
+                # An ID may have got a new embedding since. Duplicates stay, because np.unique() would hold the GIL.
                 orphans = np.sort(removed[~self._has_embedding(removed)])
                 for table in self._attached.values():
                     table.remove(orphans)
@@ -217,6 +231,7 @@ class StateTables:
         return kept
 
     def _has_embedding(self, fids: U64) -> Bool:
+        """Return a mask of the IDs that have an embedding. It is False for all slots without attached state."""
         has_embedding = np.zeros(fids.size, np.bool_)
         fid_slots = fids >> _SLOT_BITS
         for name, slots in self._embeddings.items():

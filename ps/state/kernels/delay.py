@@ -40,7 +40,7 @@ def compensate(grads: F32, rows: F32, width: Int, counts: U32, pulled: F32, fiel
     for i in range(counts.shape[0]):
         at = i * width
         moved = _dot(grads, rows, at, width) - load(pulled, i)
-        error = load(grads, at)
+        error = load(grads, at)  # the gradient of the linear weight sums the examples' errors
 
         # If all errors have one sign, the squared gradient overestimates the curvature.
         share = min(_MOST_CURVATURE * np.float32(load(counts, i)) / (error * error), _ONE)

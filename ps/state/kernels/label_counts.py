@@ -43,13 +43,20 @@ def add_counts(
     mixed: U64,
     found: I64,
 ) -> None:
-    """Apply LabelCounts.merge() to the rows of `fids`. `removed` needs space for three more IDs for each."""
+    """Add `updates` (float32[n * width]) to the rows of `fids`, and scale down the rows that exceed a limit.
+
+    This is LabelCounts.merge() in place. A missing row is created, after an eviction if the table has `max_rows` rows.
+
+    removed: The table's list of removed IDs. It needs space for three more for each of `fids`.
+    mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
+    """
     width = layout.width
+    key_stride = layout.stride // 2  # in 64-bit keys, instead of 32-bit words
     admitted_before = t.counters[ADMITTED]
     for i in range(len(fids)):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
+        row = verified_row(t, key_stride, fids, i, mixed, found)
         # The row may have been created or evicted since that lookup began.
         if (
             row < 0
@@ -59,7 +66,8 @@ def add_counts(
             row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             # The second eviction shrinks a table whose limit was lowered.
-            for _ in range(min(t.counters[LIVE] + 1 - max_rows, 2)):
+            surplus_rows = t.counters[LIVE] + 1 - max_rows  # with the new row
+            for _ in range(min(surplus_rows, 2)):
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
@@ -73,9 +81,10 @@ def add_counts(
         if load(t.words, at) <= MOST_RARE:
             continue
         rate = t.words[at + _POSITIVES] / t.words[at + _TOTAL] if t.words[at + _TOTAL] > 0 else 0.0
+        # This is the larger of two ratios to a limit: that of the rarer class's examples, and that of all examples.
         excess = t.words[at] * max(min(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
         if excess > 1:
             for word in range(width):
                 t.words[at + word] /= excess
 
-    grow_index(t, layout.stride // 2, t.counters[ADMITTED] - admitted_before)
+    grow_index(t, key_stride, t.counters[ADMITTED] - admitted_before)
