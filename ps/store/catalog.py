@@ -91,6 +91,7 @@ class CheckpointCatalog:
 
     def __init__(self, location: Location) -> None:
         self.location = location
+        # The manifests of the last listing, by file name.
         self._manifests: dict[str, Manifest] = {}
         # The chains and the description that were read last, whose objects the next manifest can share.
         self._chains: dict[int, ShardChain] = {}
@@ -104,7 +105,8 @@ class CheckpointCatalog:
         foreign: set[str] = set()
         by_file = self._read_manifests([*manifests, *snapshots], faults, foreign)
 
-        # A snapshot contains its manifest, so it can stand in for a missing or corrupt manifest file.
+        # A snapshot contains its manifest, so it can stand in for a missing or corrupt manifest file. The manifest
+        # files come last, so they win if both are readable.
         by_cursor = {
             by_file[name].at: by_file[name] for name in (*snapshots, *manifests) if name in by_file
         }
@@ -123,14 +125,18 @@ class CheckpointCatalog:
     def positions(self) -> list[Positions]:
         """Return the stream offsets of all checkpoints, including those with missing files."""
         names = [name for files in self._manifest_files() for name in files]
-        return [manifest.positions for manifest in self._read_manifests(names, {}, set()).values()]
+        manifests = self._read_manifests(names, faults={}, foreign=set())
+        return [manifest.positions for manifest in manifests.values()]
 
     def checkpoints(self) -> list[CheckpointInfo]:
         """Return the checkpoints, oldest first."""
         return summarize_checkpoints(self.take_inventory())
 
     def read(self, at: Cursor) -> Manifest:
-        """Read a full manifest. Raises NoCheckpointError, CorruptFileError or ForeignFileError."""
+        """Read a full manifest, from a snapshot of the checkpoint if its own file is missing or corrupt.
+
+        Raises NoCheckpointError, CorruptFileError or ForeignFileError.
+        """
         name = manifest_name(at)
         try:
             return decode_manifest(self.location.read(name), name)
@@ -148,9 +154,10 @@ class CheckpointCatalog:
         Raises CorruptFileError, ForeignFileError, or NoCheckpointError with the nearest epochs.
         """
         known = self._list_cursors(MANIFESTS) + list(self.take_inventory().pins.values())
-        for at in newest_first(at for at in known if at.epoch == epoch):
-            return self.read(at)
-        raise self._no_checkpoint_error(epoch)
+        matches = newest_first(at for at in known if at.epoch == epoch)
+        if not matches:
+            raise self._no_checkpoint_error(epoch)
+        return self.read(matches[0])
 
     def read_by_name_or_epoch(self, which: str) -> Manifest:
         """Read the manifest of the checkpoint with this snapshot name or epoch.
@@ -159,7 +166,7 @@ class CheckpointCatalog:
         Raises NoCheckpointError, CorruptFileError or ForeignFileError.
         """
         manifest = self.read(self.find(which))
-        return self.manifest_avoiding_damage(manifest, ()) or manifest
+        return self.manifest_avoiding_damage(manifest, damaged=()) or manifest
 
     def find(self, which: str) -> Cursor:
         """Return the newest checkpoint with this snapshot name or epoch. Raises NoCheckpointError."""
@@ -168,8 +175,9 @@ class CheckpointCatalog:
             return inventory.pins[which]
         if which.isascii() and which.isdigit():
             known = {*inventory.manifests, *inventory.manifest_files}
-            for at in newest_first(at for at in known if at.epoch == int(which)):
-                return at
+            matches = newest_first(at for at in known if at.epoch == int(which))
+            if matches:
+                return matches[0]
 
         epochs = sorted({at.epoch for at in inventory.manifests})
         have = f"epochs {epochs[0]} to {epochs[-1]}" if epochs else "no checkpoint"
@@ -203,6 +211,8 @@ class CheckpointCatalog:
         if newest is not None:
             return newest
 
+        # The newest listed checkpoint may seem damaged only because it was pruned during the listing. So list again
+        # before settling for an older one.
         inventory = self.take_inventory()
         for _ in range(_MOST_LISTINGS):
             intact = self._read_newest_intact(inventory, damaged)
@@ -221,33 +231,33 @@ class CheckpointCatalog:
     def _read_newest_intact(
         self, inventory: Inventory, damaged: Collection[str]
     ) -> Manifest | None:
-        gone: set[Cursor] = set()
+        """Return the inventory's newest intact checkpoint whose manifest can still be read, or None.
+
+        An inventory's manifests lack the workers' saved state, so the chosen one is read again.
+        """
+        candidates = dict(inventory.manifests)
         while True:
-            remaining = replace(
-                inventory,
-                manifests={
-                    cursor: manifest
-                    for cursor, manifest in inventory.manifests.items()
-                    if cursor not in gone
-                },
-            )
-            intact = remaining.newest_intact(damaged)
+            intact = replace(inventory, manifests=candidates).newest_intact(damaged)
             if intact is None:
                 return None
             try:
                 return replace(intact, worker=self.read(intact.at).worker)
             except (NoCheckpointError, CorruptFileError):  # lost since the listing
-                gone.add(intact.at)
+                del candidates[intact.at]
 
     def _newest_if_complete(self) -> Manifest | None:
         """Return the newest checkpoint's manifest if all its files exist, without reading other manifests."""
         known = self._list_cursors(MANIFESTS)
         pinned = [snapshot.manifest.at for snapshot in self.snapshots()]
-        # If only a snapshot holds the newest checkpoint, the caller must take a full inventory.
-        if not known or newest_first(known)[0] != newest_first(known + pinned)[0]:
+        if not known:
             return None
+        newest = newest_first(known)[0]
+        # If only a snapshot holds the newest checkpoint, the caller must take a full inventory.
+        if newest != newest_first(known + pinned)[0]:
+            return None
+
         try:
-            manifest = self.read(newest_first(known)[0])
+            manifest = self.read(newest)
         except (NoCheckpointError, CorruptFileError):
             return None
         listed = Inventory(
@@ -287,9 +297,9 @@ class CheckpointCatalog:
                 return error
 
         # A snapshot name may be reused for another checkpoint, so only manifest files stay cached.
-        listed = {name for name in names if parse_snapshot(name) is None}
+        cacheable = {name for name in names if parse_snapshot(name) is None}
         self._manifests = {
-            name: manifest for name, manifest in self._manifests.items() if name in listed
+            name: manifest for name, manifest in self._manifests.items() if name in cacheable
         }
         wanted = [name for name in names if name not in self._manifests]
         if self.location.is_local or len(wanted) < 2:
@@ -319,6 +329,7 @@ class CheckpointCatalog:
         return replace(manifest, shards=tuple(map(self._intern_chain, manifest.shards)), worker=b"")
 
     def _intern_chain(self, chain: ShardChain) -> ShardChain:
+        """Return an equal chain that shares the cursor objects of the shard's previous chain, if it extends that."""
         previous = self._chains.get(chain.shard)
         added = blocks_added(previous, chain)
         if previous is not None and added is not None:
@@ -327,19 +338,20 @@ class CheckpointCatalog:
         return chain
 
     def _list_cursors(self, folder: str) -> list[Cursor]:
-        found = (parse_cursor(info.name) for info in self.location.list(folder))
-        return [at for at in found if at is not None]
+        cursors = (parse_cursor(info.name) for info in self.location.list(folder))
+        return [at for at in cursors if at is not None]
 
     def _list_file_sizes(
         self, folder: str, name_of: Callable[[int, Cursor], str]
     ) -> dict[tuple[int, Cursor], int]:
-        found = {}
+        """Return the sizes of a folder's files by shard and cursor, if `name_of` gives their names."""
+        sizes = {}
         for info in self.location.list(folder):
             at = parse_cursor(info.name)
             shard = parse_shard_number(info.name)
             if at is not None and shard is not None and info.name == name_of(shard, at):
-                found[shard, at] = info.size
-        return found
+                sizes[shard, at] = info.size
+        return sizes
 
     def _read_pinned(self, at: Cursor) -> Manifest | None:
         for snapshot in self.snapshots():
@@ -373,8 +385,10 @@ class CheckpointCatalog:
 class _PollState(NamedTuple):
     """The result of a poll, and the starting point of the next one.
 
-    after: The next poll lists only the manifest files whose names sort after this one.
-    listed: The known files in that range, or None if the next poll must check all files.
+    newest: The checkpoint that the poll returned.
+    after: The next poll lists only the manifest files whose names sort after this one. With "", it lists all.
+    listed: The known files in that range. If the next poll lists exactly these, it returns `newest` again. With None,
+        the next poll ignores `after`, and checks the whole store.
     """
 
     newest: Manifest | None = None
@@ -386,6 +400,7 @@ def _next_poll_state(manifest: Manifest | None, after: str, listed: list[FileInf
     """Return the state after a poll that has listed the files after `after`, and has chosen `manifest`."""
     newest_listed = _newest_listed_cursor(listed)
     if manifest is None or newest_listed is None:
+        # Without a checkpoint or a listed file, only the result for an empty store can be reused.
         is_store_empty = not listed and not after
         return _PollState(manifest, after, listed=[] if is_store_empty else None)
 
@@ -396,7 +411,8 @@ def _next_poll_state(manifest: Manifest | None, after: str, listed: list[FileInf
     if is_fallback or name <= after:
         return _PollState(manifest, after, listed=None)
 
-    # Later polls must still list the newest manifest, so that its absence reveals a replaced store.
+    # Move the range forward, to start at most _OVERLAP files before the chosen manifest. Later polls must still list
+    # that manifest, so that its absence reveals a replaced store.
     earlier = [info.name for info in listed if info.name < name]
     if len(earlier) >= _OVERLAP:
         after = earlier[-_OVERLAP]
@@ -445,7 +461,11 @@ class NewestCheckpointPoller:
             logger.warning("%s", message)
 
     def _read_successor(self, listed: list[FileInfo]) -> Manifest | None:
-        """Read the newest listed manifest if it continues the last poll, or return None to check all files."""
+        """Read the newest listed manifest, without checking its files. Return None if the whole store must be checked.
+
+        That is the case if the last poll left no listing or no checkpoint, or if the newest listed manifest is missing,
+        unreadable, or older than that checkpoint.
+        """
         previous = self._state.newest
         newest = _newest_listed_cursor(listed)
         if not self._state.listed or previous is None or newest is None:
@@ -511,19 +531,22 @@ def _measure_shard_files(
     """
     added = None if previous is None else blocks_added(previous.chain, chain)
     if previous is None or added is None:
-        base = (0 if chain.base is None else inventory.bases.get((chain.shard, chain.base)),)
-        sizes = [*base, *(inventory.blocks.get((chain.shard, at)) for at in chain.blocks)]
+        sizes = [inventory.blocks.get((chain.shard, at)) for at in chain.blocks]
+        if chain.base is not None:
+            sizes.append(inventory.bases.get((chain.shard, chain.base)))
         size = missing = 0
     else:
         sizes = [inventory.blocks.get((chain.shard, at)) for at in added]
         size = previous.size_bytes
         missing = previous.missing
 
+    # The size of a missing file is None.
     present = [file_size for file_size in sizes if file_size is not None]
     return _ShardFiles(chain, size + sum(present), missing + len(sizes) - len(present))
 
 
 def _is_manifest(name: str) -> bool:
+    """Return whether a file is a manifest, by rebuilding its name from the cursor in it."""
     return name == manifest_name(_cursor_or_zero(name))
 
 

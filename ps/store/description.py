@@ -84,6 +84,7 @@ class ModelDescription:
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
 
     def __getstate__(self) -> list[Any]:
+        # This omits only `plan_change`, the last field, so the values match the arguments of __init__().
         return [getattr(self, member.name) for member in fields(self) if member.compare]
 
     def __setstate__(self, state: Sequence[Any]) -> None:

@@ -26,6 +26,7 @@ def describe_fallback(
     url: str, inventory: Inventory, newest: Cursor, used: Manifest, damaged: Collection[str]
 ) -> WarningMessage:
     """Return the warning that the checkpoint `used` stands in for `newest`. `damaged` lists the corrupt files."""
+    # The newest checkpoint whose manifest is readable lies between the two, and may be either of them.
     readable = inventory.newest_manifest or used
 
     faults = []
@@ -34,6 +35,7 @@ def describe_fallback(
     if readable.at != used.at:
         faults += _describe_faults(inventory, readable, damaged)
 
+    # The loss can be measured only up to that readable manifest.
     if readable.at == used.at:
         loss = f"all training after {format_timestamp(used.created_us)}"
     elif readable.at == newest:

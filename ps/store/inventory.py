@@ -99,6 +99,11 @@ class Inventory:
     def _intact_chain(
         self, chain: ShardChain, manifest: Manifest, damaged: Collection[str]
     ) -> ShardChain | None:
+        """Return a chain of intact files that restores the same version as `chain`, or None if there is none.
+
+        For example, if the base snapshot at 5 of the chain 5, 6, 7 is damaged, and an older checkpoint has the chain
+        3, 4, 5, then the result is the base snapshot at 3 with the blocks 4 to 7.
+        """
         shard = chain.shard
 
         def has_intact_base(at: Cursor) -> bool:
@@ -116,9 +121,10 @@ class Inventory:
         blocks: list[Cursor] = []
         at: Cursor | None = chain.cursor
         while at is not None and not has_intact_base(at):
-            # Prefer a merged block, except as the last block of the chain.
+            # Prefer a merged block that ends at this version. However, a chain must not end with a merged block.
+            is_last_block = not blocks
             merged = merged_block_cursor(at)
-            if blocks and merged in predecessors and has_intact_block(merged):
+            if not is_last_block and merged in predecessors and has_intact_block(merged):
                 at = merged
             if not has_intact_block(at) or at not in predecessors:
                 return None
@@ -135,6 +141,7 @@ class Inventory:
         for other in (manifest, *self.manifests.values()):
             if len(other.shards) == len(manifest.shards):
                 chain = other.shards[shard]
+                # The first block builds on the base snapshot, and each later one on the end of the block before it.
                 versions = (chain.base, *map(block_end_version, chain.blocks))
                 predecessors.update(zip(chain.blocks, versions, strict=False))
         return predecessors
@@ -154,7 +161,7 @@ def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
 
 
 def manifest_file_names(manifest: Manifest) -> list[str]:
-    """Return the names of all files that a manifest references."""
+    """Return the names of all files that a manifest references, including any file of retired stream offsets."""
     names = retired_offset_files(manifest.positions)
     for chain in manifest.shards:
         if chain.base is not None:
@@ -204,16 +211,19 @@ class ReachableFiles:
             self.blocks |= blocks
             self.bases |= bases
             self.bytes += size
-            last = self._last_chains.get(chain.shard)
-            if last is None or blocks_added(chain, last) is None:
+            if not self._is_prefix_of_last_chain(chain):
                 self._last_chains[chain.shard] = chain
+
+    def _is_prefix_of_last_chain(self, chain: ShardChain) -> bool:
+        last = self._last_chains.get(chain.shard)
+        return last is not None and blocks_added(previous=chain, chain=last) is not None
 
     def _new_files(self, chain: ShardChain) -> _NewFiles:
         """Return a shard's block files and base snapshots that are not in this set yet, and their total size."""
+        if self._is_prefix_of_last_chain(chain):
+            return _NewFiles(blocks=set(), bases=set(), size_bytes=0)
+
         shard = chain.shard
-        last = self._last_chains.get(shard)
-        if last is not None and blocks_added(chain, last) is not None:
-            return _NewFiles(set(), set(), 0)  # a prefix of a chain that was already added
         blocks = {(shard, at) for at in chain.blocks} - self.blocks
         bases = set() if chain.base is None else {(shard, chain.base)} - self.bases
         size = sum(self._inventory.blocks.get(key, 0) for key in blocks)

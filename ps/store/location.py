@@ -137,9 +137,10 @@ def split_safe_name(name: str) -> list[str]:
     return parts
 
 
-# The temporary names in use. The PID in a name does not show whether its writer is alive, because every start
-# of a container may get the same PID.
+# A temporary name is NAME.tmp-PID-NUMBER, and this counter supplies the number.
 _COUNTER = itertools.count()
+# The suffixes PID-NUMBER of the files that this process is writing. The PID alone does not show whether a file's writer
+# is alive, because every start of a container may get the same PID.
 _writing: set[str] = set()
 
 

@@ -2,6 +2,10 @@
 
 A manifest is self-contained: it lists a checkpoint's files in order, and describes the model. A snapshot is a
 named manifest. Both are stored as records (ps.store.formats.envelope) with their fields in dataclass order.
+
+A record consists of nested lists. Each read_*() call of a FieldReader consumes the next field of one list, so the calls
+must have the order in which the fields were written. A number after a list's name is the length that the list, or each
+of its entries, must have.
 """
 
 from __future__ import annotations
@@ -36,7 +40,8 @@ if TYPE_CHECKING:
 # Per partition, the offset ranges [begin, end) to skip whenever the stream is read again.
 Skips = dict[str, tuple[tuple[int, int], ...]]
 
-# Early descriptions have only the seed, the tables and the dense variables. Readers ignore later fields.
+# A stored description is a prefix of these fields, which ends at one of the bars. Readers ignore any further fields.
+#   seed, tables, dense | features | recipe | trace, revision | definition | labels, label_targets |
 _FIELDS_BEFORE_FEATURES = 3
 _FIELDS_BEFORE_RECIPE = 4
 _FIELDS_BEFORE_TRACE = 5
@@ -71,7 +76,8 @@ class ShardChain:
 class Manifest:
     """The immutable record of one checkpoint, which is written after all the files that it references.
 
-    at: The model version, which only increases, and fencing token. model: The model's current fingerprint.
+    at: The checkpoint's model version, which only increases, and its writer's fencing token.
+    model: The model's current fingerprint.
     shards: Each shard's files, with hash buckets divided evenly among the shards.
     aligned: Whether all shards were saved at the same stream offsets. event_ts_us: The latest event time.
     ingest_us: The wall time at which the oldest example of this model version was read.
@@ -197,6 +203,7 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         worker=fields.read_bytes(),
     )
 
+    # The descriptions of earlier releases have no labels, which are then recovered as far as possible.
     description = with_recovered_labels(manifest.description, manifest.worker)
     return replace(manifest, description=description)
 
@@ -250,6 +257,8 @@ def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
 
 
 def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
+    """Parse the fields of _dense_fields() that follow the name. The lengths below include the name."""
+    # The flag `sliced` is an optional extra field.
     length = 5 if has_parts else 4
     if variable.length not in (length, length + 1):
         raise variable.corruption_error(f"is not a list of {length} or {length + 1} fields")
@@ -267,7 +276,7 @@ def _read_description(fields: FieldReader) -> ModelDescription:
     has_features = fields.length > _FIELDS_BEFORE_FEATURES
     has_labels = fields.length > _FIELDS_BEFORE_LABELS
     return ModelDescription(
-        seed=fields.read_int(least=-(1 << 63), most=(1 << 64) - 1),
+        seed=fields.read_int(least=-(1 << 63), most=(1 << 64) - 1),  # any int64 or uint64
         tables={
             name: TableDescription(
                 width=table.read_int(),
@@ -355,8 +364,9 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
 
         base = entry.read_optional_cursor()
         blocks = _read_run_length_cursors(entry)
-        # Without a base snapshot, the epoch -1 lets the first block have any epoch.
-        epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
+        # Each file must have a higher epoch than the one before it. A chain can be long, so this avoids a Python loop.
+        files = blocks if base is None else (base, *blocks)
+        epochs = list(map(itemgetter(0), files))
         is_increasing = all(map(lt, epochs, epochs[1:]))
         if not is_increasing:
             raise fields.corruption_error(
@@ -370,9 +380,12 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
 
 
 def _run_length_encode(cursors: tuple[Cursor, ...]) -> list[list[int]]:
-    """Run-length encode consecutive model versions as [first version, fencing token, count] lists."""
+    """Run-length encode consecutive model versions as [first version, fencing token, count] lists.
+
+    For example, the cursors (4, 1), (5, 1), (6, 2) become [[4, 1, 2], [6, 2, 1]].
+    """
     runs: list[list[int]] = []
-    continuation = None
+    continuation = None  # the cursor that would extend the last run
     for epoch, generation in cursors:
         if (epoch, generation) == continuation:
             runs[-1][-1] += 1
@@ -388,7 +401,7 @@ def _read_run_length_cursors(fields: FieldReader) -> tuple[Cursor, ...]:
         epoch = run.read_int()
         # A negative generation marks a merged block.
         generation = run.read_signed()
-        count = run.read_int(1, _MOST_BLOCKS)
+        count = run.read_int(least=1, most=_MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
             raise run.corruption_error(
                 f"gives one shard more than the limit of {_MOST_BLOCKS:,} incremental files"

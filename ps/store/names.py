@@ -98,7 +98,10 @@ def retired_offsets_name(fencing_token: int) -> str:
 
 
 def retired_offset_files(positions: dict[str, int]) -> list[str]:
-    """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one."""
+    """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one.
+
+    The file's name appears among the offsets as if it were a partition.
+    """
     return list(filter(_RETIRED.fullmatch, positions))
 
 

@@ -119,7 +119,7 @@ class Restorer:
         resettable = resettable_names(describe_model(specs))
         manifest = None
         if inventory.manifest_files or inventory.snapshot_files:
-            manifest = self._choose_checkpoint(wanted.epoch, set(), warn)
+            manifest = self._choose_checkpoint(wanted.epoch, damaged=set(), warn=warn)
             resettable |= resettable_names(manifest.description)
         elif wanted.epoch is not None:
             raise NoCheckpointError(f"store {self._location.url} has no checkpoint yet")
@@ -147,20 +147,20 @@ class Restorer:
         A corrupt file is replaced by the files that it was built from, or else an older checkpoint is used,
         with a warning. Raises the same errors as check().
 
-        damaged: The files that earlier restore attempts found to be corrupt.
+        damaged: The files that earlier restore attempts found to be corrupt. This method adds those that it finds.
         generation: The fencing token for new base snapshots, which are written if the shard count or the
             model has changed. The run must then continue with a higher token.
         review: Called with a compatible checkpoint before it is converted or returned. It may raise to reject it.
         """
-        self._check(specs, wanted, warn=lambda _: None)
+        self._check(specs, wanted, warn=lambda _: None)  # the loop below reports the warnings
         inventory = self._catalog.take_inventory()
-        newest = self._catalog.newest_cursor().epoch
+        newest_epoch = self._catalog.newest_cursor().epoch
         if not inventory.manifest_files and not inventory.snapshot_files:
-            return ResumePoint(
-                tuple(ShardChain(spec.shard, base=None, blocks=()) for spec in specs), newest
-            )
+            empty_chains = tuple(ShardChain(spec.shard, base=None, blocks=()) for spec in specs)
+            return ResumePoint(empty_chains, newest_epoch)
 
-        at = Cursor(newest, generation)
+        # Each attempt either succeeds or adds a file to `damaged`. A conversion writes its base snapshots at `at`.
+        at = Cursor(newest_epoch, generation)
         while True:
             # Warnings are held back, so that only those about the checkpoint that is finally used are reported.
             warnings: list[str] = []
@@ -172,7 +172,7 @@ class Restorer:
             try:
                 review(manifest)
                 if self._needs_no_conversion(manifest, specs, wanted.reset):
-                    chosen = ResumePoint(manifest.shards, newest, manifest)
+                    chosen = ResumePoint(manifest.shards, newest_epoch, manifest)
                 else:
                     rewritten = self._convert_checkpoint(manifest, specs, at, wanted.reset)
                     chosen = ResumePoint(rewritten.shards, at.epoch, rewritten, is_rewritten=True)
@@ -197,14 +197,16 @@ class Restorer:
         row_filter: RowFilter | None = None,
         on_progress: Callable[[], None] = lambda: None,
     ) -> list[Shard]:
-        """Restore the shards in `specs` from a checkpoint. `shards` is the total number, by default
-        len(specs).
+        """Restore the shards in `specs` from a checkpoint.
 
+        shards: The total number of shards, by default len(specs).
+        row_filter: Selects the rows to load. A rollback uses it to compare the checkpoint with a live shard.
         Raises SpecError, or a StoreError if a corrupt or missing file has no substitute.
         """
         action = "restoring" if row_filter is None else "comparing with"
         progress = ThrottledProgress(f"{action} epoch {manifest.at.epoch}", self._notify)
         damaged: set[str] = set()
+        # The same checkpoint, with substitutes for the files that have turned out to be damaged.
         source: Manifest | None = manifest
 
         def record_progress(done: int, total: int) -> None:

@@ -32,7 +32,8 @@ class WrittenEpoch:
     headers: The file header of each shard that wrote a file.
     worker: The workers' serialized offsets and metrics, or None to keep the previous ones.
     skips: The stream offset ranges to skip after a rollback.
-    rows: Each table's row count over all shards. event_ts_us: The event time, if it went backward.
+    rows: Each table's row count over all shards.
+    event_ts_us: The event time of the shards without a new file, if it went backward. None keeps the last checkpoint's.
     """
 
     headers: Mapping[int, Block]
@@ -66,8 +67,8 @@ class StoreWriter:
         self._lease = lease
         self._model = model
         self._description = description
-        # The checkpoint files from which each shard would currently be restored.
-        # `_committed` holds those of the last commit. Compaction and restores change only `chains`.
+        # `chains` lists the files that the next checkpoint builds on, and `_committed` those of the last one. They
+        # differ after a compaction or a restore, so the next commit also checks that those new files exist.
         self.chains = self._committed = tuple(chains)
         self._lock = threading.Lock()
         self._clock = clock
@@ -113,7 +114,10 @@ class StoreWriter:
             )
 
     def use_merged_blocks(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
-        """Make future checkpoints list `blocks` in place of those of `before`, if they still continue it."""
+        """Make future checkpoints list the merged `blocks` in place of the blocks of the chain `before`.
+
+        Blocks that were added since then are kept. Nothing changes if the shard's chain no longer extends `before`.
+        """
         with self._lock:
             chains = []
             for chain in self.chains:
@@ -127,6 +131,7 @@ class StoreWriter:
             self.chains = tuple(chains)
 
     def _extend_chains(self, blocks: Mapping[int, Block]) -> tuple[ShardChain, ...]:
+        """Return the chains with each shard's new block, if any. Raises StoreError if a block leaves a gap."""
         unknown = blocks.keys() - {chain.shard for chain in self.chains}
         if unknown:
             raise StoreError(
@@ -192,17 +197,16 @@ def _added_files(before: Sequence[ShardChain], after: Sequence[ShardChain]) -> l
     earlier = {chain.shard: chain for chain in before}
     names = []
     for chain in after:
-        previous = earlier.get(chain.shard, ShardChain(chain.shard, None, ()))
+        previous = earlier.get(chain.shard, ShardChain(chain.shard, base=None, blocks=()))
         if chain.base is not None and chain.base != previous.base:
             names.append(base_name(chain.shard, chain.base))
-        names += [
-            block_name(chain.shard, at) for at in sorted({*chain.blocks} - {*previous.blocks})
-        ]
+        new_blocks = set(chain.blocks) - set(previous.blocks)
+        names += [block_name(chain.shard, at) for at in sorted(new_blocks)]
     return names
 
 
 def _rebase_chain(chain: ShardChain, base: Cursor) -> ShardChain:
-    """Return a shard's file list, with a base snapshot replacing all files up to model version `base`."""
+    """Return a chain in which a base snapshot replaces all files up to version `base`, if a block ends there."""
     if base not in chain.blocks:
         return chain
     return replace(chain, base=base, blocks=chain.blocks[chain.blocks.index(base) + 1 :])

@@ -56,7 +56,11 @@ class ExclusiveCreation:
         self._honors_condition = False
 
     def create(self, name: str, path: str, data: bytes) -> bool:
-        """Create a file, or return False if it exists with other data. Raises StoreUnavailableError."""
+        """Create a file, and return whether it now holds `data`. Raises StoreUnavailableError.
+
+        A caller recognizes its own write by the contents, so callers with equal data may all get True.
+        name: The file's name in the store, for messages. path: Its path in the filesystem.
+        """
         if self._honors_condition:
             response = self._put_if_new(name, path, data)
             return response is _PutResult.WRITTEN or self._file_has_content(name, path, data)
@@ -64,6 +68,7 @@ class ExclusiveCreation:
         began_s = self._clock.monotonic_s()
         if self._remote.call(name, "written", lambda: self._remote.exists(path)):
             return self._file_has_content(name, path, data)
+        # The test itself creates the file, unless another caller has done so first.
         if self._remote.condition and self._supports_conditional_put(name, path, data):
             self._honors_condition = True
             return self._file_has_content(name, path, data)
@@ -94,10 +99,11 @@ class ExclusiveCreation:
         return False
 
     def _put_if_new(self, name: str, path: str, data: bytes) -> _PutResult:
+        """Write a file on the condition that it does not exist, and return the store's response."""
         remote = self._remote
 
         def put() -> _PutResult:
-            for pause_s in (*_PAUSES_S, None):
+            for pause_s in (*_PAUSES_S, None):  # None marks the last attempt
                 try:
                     remote.fs.pipe_file(path, data, **remote.condition)
                 except FileExistsError:

@@ -32,6 +32,7 @@ _S3_CLIENT = {
 }
 # Many S3-compatible servers reject the checksums that newer clients add, or store them in the data. Store
 # files have their own checksums and requests are signed, so these are off unless the user sets them.
+# This maps each option of the client to the environment variable by which a user sets it.
 _S3_CHECKSUMS = {
     "request_checksum_calculation": "AWS_REQUEST_CHECKSUM_CALCULATION",
     "response_checksum_validation": "AWS_RESPONSE_CHECKSUM_VALIDATION",
@@ -40,6 +41,7 @@ _S3_CHECKSUMS = {
 _ASKS_FOR_CHECKSUMS = re.compile(r"content-md5|x-amz-checksum", re.IGNORECASE)
 # The pipe_file() arguments that prevent overwriting. Each client supports at most some of them.
 _CONDITIONS: dict[str, object] = {"mode": "create", "overwrite": False}
+# The package to install for each protocol, for the message if it is missing.
 _DRIVERS = {
     "s3": "Trilith with the 's3' extra",
     "s3a": "Trilith with the 's3' extra",
@@ -68,7 +70,9 @@ class BoundedFilesystem:
             )
 
         options: dict[str, Any] = {}
-        self.is_s3 = self._may_add_checksums = scheme in {"s3", "s3a"}
+        self.is_s3 = scheme in {"s3", "s3a"}
+        # If a bucket demands checksums, call() replaces the client once, and repeats the operation.
+        self._may_add_checksums = self.is_s3
         if self.is_s3:
             checksums = {
                 key: "when_required"
@@ -90,7 +94,9 @@ class BoundedFilesystem:
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else self.fs.protocol
         self.in_memory = "memory" in protocols
         self.has_atomic_put = not _ATOMIC.isdisjoint(protocols)
-        parameters = inspect.signature(getattr(self.fs, "_pipe_file", self.fs.pipe_file)).parameters
+        # An asynchronous client declares its arguments in _pipe_file(), which pipe_file() only wraps.
+        pipe_file = getattr(self.fs, "_pipe_file", self.fs.pipe_file)
+        parameters = inspect.signature(pipe_file).parameters
         self.condition = {key: value for key, value in _CONDITIONS.items() if key in parameters}
 
     def _connect_with_timeout(self, connect: Callable[[], tuple[Any, str]]) -> tuple[Any, str]:
@@ -121,7 +127,10 @@ class BoundedFilesystem:
     def call(self, name: str, what: str, function: Callable[[], T], size: int = 0) -> T:
         """Run a filesystem operation with a timeout. Raises FileMissingError or StoreUnavailableError.
 
-        what: A past participle for messages, such as "read". size: The bytes transferred.
+        name: The file, for messages.
+        what: A past participle for messages, such as "written". Only "read" can raise FileMissingError.
+        function: The operation. It may be called a second time, and keeps running after a timeout.
+        size: The bytes transferred, which extend the timeout.
         """
         deadline_s = self._deadline_s + size / _BYTES_PER_S
         try:

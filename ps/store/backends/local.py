@@ -1,7 +1,8 @@
 """A checkpoint store in a local folder. Files are written under a temporary name, synced and renamed.
 
 Paths are opened one component at a time without following symbolic links, so that no name can escape the
-store. Network mounts count as local, so calls to a hung mount have no timeout.
+store. A `folder` of type int is the descriptor of an open folder. Syncing it makes the changes to the folder's entries
+durable. Network mounts count as local, so calls to a hung mount have no timeout.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ _ADVICE = {
 _NO_HARD_LINKS = {errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK}
 # A file's data is handed to the disk in parts of this size while it is being written.
 _SENT_BYTES = 16 << 20
+# The flags that open a folder, and fail for a symbolic link.
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -191,7 +193,10 @@ class LocalLocation(Location):
 
     @contextmanager
     def _open_parent_folder(self, name: str, *, make: bool) -> Iterator[tuple[int, str]]:
-        """Yield a descriptor of the file's folder, and the file's name within it."""
+        """Yield a descriptor of the file's folder, and the file's name within it.
+
+        make: Whether to create missing folders. Otherwise a missing one raises FileNotFoundError.
+        """
         *folders, file_name = split_safe_name(name)
         if make and not self.path.is_dir():
             _make_root(self.path)
@@ -227,6 +232,10 @@ class LocalLocation(Location):
 
     @contextmanager
     def _translate_errors(self, name: str, what: str) -> Iterator[None]:
+        """Convert an OSError to a store error, and unwrap a _CallersError.
+
+        what: A past participle for the message, such as "written". Only "read" can raise FileMissingError.
+        """
         try:
             yield
         except _CallersError as wrapped:
@@ -245,8 +254,11 @@ class _CallersError(Exception):
 
 
 class _DescriptorWriter:
+    """A writer that owns a file descriptor, and closes it on exit."""
+
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        # Of the bytes written so far, the first `_sent_bytes` have been passed to start_writeback().
         self._written_bytes = self._sent_bytes = 0
 
     def __enter__(self) -> Self:
@@ -341,6 +353,7 @@ def _read_up_to(fd: int, size: int) -> bytes:
 
 
 def _make_root(path: Path) -> None:
+    """Create the store's folder and its missing parents, and sync each one's parent so that it survives a crash."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
         folder.mkdir(exist_ok=True)
@@ -362,8 +375,8 @@ def _unlink_if_exists(name: str, folder: int) -> None:
         return
 
 
-def _walk_files(folder: int, inside: str) -> Iterator[FileInfo]:
-    """Yield the files under an open folder recursively, with `inside` as the prefix of their names."""
+def _walk_files(folder: int, prefix: str) -> Iterator[FileInfo]:
+    """Yield the files under an open folder recursively, with `prefix` before their names."""
     with os.scandir(folder) as entries:
         listed = list(entries)
     for entry in listed:
@@ -371,12 +384,12 @@ def _walk_files(folder: int, inside: str) -> Iterator[FileInfo]:
             if entry.is_dir(follow_symlinks=False):
                 inner = os.open(entry.name, _FOLDER, dir_fd=folder)
                 try:
-                    yield from _walk_files(inner, f"{inside}{entry.name}/")
+                    yield from _walk_files(inner, f"{prefix}{entry.name}/")
                 finally:
                     os.close(inner)
             elif entry.is_file(follow_symlinks=False):
                 status = entry.stat(follow_symlinks=False)
-                name = f"{inside}{entry.name}"
+                name = f"{prefix}{entry.name}"
                 yield FileInfo(name, status.st_size)
         except FileNotFoundError:  # deleted since the listing
             continue

@@ -64,7 +64,8 @@ class RemoteLocation(Location):
         data = remote.call(name, "read", lambda: self._read_range(path, 0, _SMALL_BYTES))
         if len(data) < _SMALL_BYTES:
             return data
-        # The timeout depends on the size. Read from the start, because the file may have been replaced.
+        # The file may be larger. Its size sets the timeout, and it is read from the start again, because it may have
+        # been replaced meanwhile.
         return remote.call(name, "read", lambda: bytes(remote.fs.cat_file(path)), self.size(name))
 
     def read_range(self, name: str, offset: int, size: int) -> bytes:
@@ -76,6 +77,7 @@ class RemoteLocation(Location):
         return self._remote.call(name, "read", lambda: self._file_size(path))
 
     def sizes(self, names: Collection[str]) -> dict[str, int]:
+        """Return the sizes of files by name. One listing replaces the requests for many files in the same folder."""
         listed: dict[str, int] = {}
         for folder, group in groupby(sorted(names), lambda name: name.rpartition("/")[0]):
             first, *others = group
@@ -108,10 +110,13 @@ class RemoteLocation(Location):
                 return bytes(fs.cat_file(path, start=offset, end=offset + size))
         except FileNotFoundError:
             raise
-        # Each client has its own error for a range beyond the file's end. Other errors recur below.
+        # Each client has its own error for a range beyond the file's end, and only that of S3 can be recognized. With
+        # other clients, any error leads to the second attempt below, which raises again if the error persists.
         except Exception as error:
             if self._remote.is_s3 and http_status(error) != _RANGE_NOT_SATISFIABLE:
                 raise
+
+        # The range is empty or was rejected, so limit it to the file. This also raises if the file is missing.
         end = min(offset + size, self._file_size(path))
         return bytes(fs.cat_file(path, start=offset, end=end)) if end > offset else b""
 
@@ -154,6 +159,7 @@ class RemoteLocation(Location):
 
     def list_after(self, folder: str, name: str) -> Listing:
         remote = self._remote
+        # For the root "bucket/a/b", the key of each file is "a/b/" and then its name.
         bucket, _, prefix = f"{remote.root}/".partition("/")
         # S3's directory buckets cannot start a listing at a name.
         if not remote.is_s3 or bucket.endswith("--x-s3"):
@@ -240,7 +246,13 @@ class RemoteLocation(Location):
 
 
 class _Upload:
-    """A file upload that is buffered while it is small, and sent in parts once it is large."""
+    """A file upload that is buffered while it is small, and sent in parts once it is large.
+
+    The file becomes visible in finish(), in one of three ways:
+    - If no part has been sent, `_file` is None, and one put() writes the whole file.
+    - On an object store, `_file` is a multipart upload, which is committed.
+    - Elsewhere, `_file` is open at `_temporary_name`, and is moved into place.
+    """
 
     def __init__(self, remote: BoundedFilesystem, name: str, path: str) -> None:
         self._remote = remote
@@ -275,7 +287,8 @@ class _Upload:
             else:
                 remote.fs.mv(self._temporary_name, path)
 
-        remote.call(self._name, "written", commit, _PART_BYTES)
+        # Closing the file may send one last part.
+        remote.call(self._name, "written", commit, size=_PART_BYTES)
         release_temporary_name(self._temporary_name or "")
 
     def abort(self) -> None:
@@ -298,6 +311,7 @@ class _Upload:
             release_temporary_name(self._temporary_name or "")
 
     def _discard(self) -> None:
+        """Abort the multipart upload."""
         file = self._file
         self._file = None
         # Otherwise the garbage collector would complete the upload.

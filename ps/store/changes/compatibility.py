@@ -26,6 +26,7 @@ _SET_BY = {
     "@users": "model.history",
     "@logins": "model.history",
 }
+# The state tables with a feed's labels other than the click.
 _LABEL_TABLES = ("@label_sums", "@user_labels")
 
 
@@ -78,7 +79,9 @@ def _table_problems(
     dropped = expand_reset_names(stored, reset_or_changed)
     problems = []
     for name, table in sorted(relabeled.tables.items()):
-        if name in reset or filter_name_tables([name]):  # see dropped_raw_id_slots()
+        # A table of the IDs' original strings never conflicts, because dropped_raw_id_slots() drops what does not fit.
+        is_name_table = bool(filter_name_tables([name]))
+        if name in reset or is_name_table:
             continue
         if name not in job.tables:
             problems.append(_describe_removed_table(name))
@@ -105,6 +108,7 @@ def _describe_removed_table(name: str) -> str:
 
 
 def _reset_hint(table: str, stored: ModelDescription, job: ModelDescription) -> str:
+    """Return advice to append to a problem with this table, or "" if there is none."""
     if table in scorer_tables(stored, job):
         return f" (start once with --reset {table}, which keeps the feed's items and counts)"
     if table in _SET_BY:
@@ -144,7 +148,10 @@ def _dense_problems(
 
 
 def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
-    """Return a recommender's tables that have or get a scorer's embeddings. Their IDs are its catalog."""
+    """Return the tables in which a recommender's scoring model has embeddings, in the store or in the job.
+
+    The IDs in these tables also serve as the recommender's catalog. The result is empty for any other kind of job.
+    """
     shared = stored.tables.keys() & job.tables.keys()
     is_recommender = "@neighbors" in shared
     if not is_recommender:
@@ -162,14 +169,22 @@ def scorer_tables(stored: ModelDescription, job: ModelDescription) -> set[str]:
 
 
 def expand_reset_names(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
-    """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature there that has its own."""
-    owners = (feature for feature in stored.features or () if not feature.borrows_rows)
-    slots = (feature.reset_name for feature in owners if feature.name in reset)
-    return frozenset(reset) | {rows for rows in slots if rows is not None}
+    """Return the names in `reset`, plus the slot (TABLE.SLOT) of each feature among them.
+
+    A feature adds no slot if it has no embeddings, or if it borrows those of another feature.
+    """
+    names = set(reset)
+    for feature in stored.features or ():
+        if feature.name in reset and not feature.borrows_rows and feature.reset_name is not None:
+            names.add(feature.reset_name)
+    return frozenset(names)
 
 
 def dropped_regressions(stored: ModelDescription, job: ModelDescription) -> set[str]:
-    """Return the stacked regressions and floors that are off, or whose inputs changed with their label's loss."""
+    """Return the stored variables of stacked regressions and floors that the job drops without a reset.
+
+    Such a variable is dropped if the job lacks it, or if both its inputs and the loss of its label have changed.
+    """
 
     def is_dropped(name: str) -> bool:
         if name not in job.dense:
@@ -191,6 +206,7 @@ def dropped_raw_id_slots(
 
     reset: The result of expand_reset_names(). kept: The slots whose strings the job keeps.
     """
+    # A name table has the same slot numbers as the tables whose IDs it describes.
     name_tables = filter_name_tables(stored.tables)
     is_slot_reset = {
         slot: name in reset or f"{name}.{slot}" in reset
@@ -209,23 +225,24 @@ def dropped_raw_id_slots(
 def _dense_differences(
     stored: DenseDescription, job: DenseDescription, names: PartNames
 ) -> list[str]:
+    """Return a sentence for each difference that prevents the job from using a stored dense variable."""
     # A stacked regression can be adapted to any inputs.
     if stored.optimizer == job.optimizer == REGRESSION:
         return []
 
-    fits = can_adapt_dense(stored, job, names)
+    is_adaptable = can_adapt_dense(stored, job, names)
     has_same_shape = stored.shape == job.shape
-    if has_same_shape and not fits:
+    if has_same_shape and not is_adaptable:
         return ["its stored weights were trained on none of the job's current inputs"]
 
     shape = _Property("shape", list(job.shape), list(stored.shape))
     optimizer = _Property("optimizer", job.optimizer, stored.optimizer)
     state = _Property("optimizer state", job.state_size, stored.state_size, is_derived=True)
-    # An adaptable variable may change its shape, and the size of its optimizer state then changes too.
-    if not fits:
+    if not is_adaptable:
         return _describe_mismatches(shape, optimizer, state)
     if has_same_shape:
         return _describe_mismatches(optimizer, state)
+    # An adaptable variable may change its shape, and the size of its optimizer state then changes too.
     return _describe_mismatches(optimizer)
 
 

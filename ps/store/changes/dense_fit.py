@@ -50,10 +50,12 @@ class PartNames:
     def __init__(
         self, stored: Features | None, job: Features | None, reset: Collection[str]
     ) -> None:
+        # This maps the job's name of each renamed feature to its stored name.
         self._names: Mapping[str, str] = {}
         if stored is not None and job is not None:
             self._names = renamed_features(stored, job)
         self._reset = frozenset(reset)
+        # A feature without a slot has no embeddings, and is a numeric input.
         self._numbers = frozenset(feature.name for feature in job or () if feature.slot is None)
 
     def is_numeric_input(self, part: str) -> bool:
@@ -86,6 +88,9 @@ class DenseFit:
     """A callable that adapts a checkpoint's dense variables to the given shards of a job.
 
     A variable that cannot be adapted is left unchanged, and ps.store.changes.compatibility.find_incompatibilities() rejects it.
+
+    change: The change of a PyTorch module, if any. Its `moves` give the source of each of the job's variables that it
+        covers. The stored variables in its `replaced` are used only as such sources.
     """
 
     def __init__(
@@ -171,16 +176,15 @@ class DenseFit:
         new_indexes = np.ix_(*(axis.new for axis in move.axes))
         stored_indexes = np.ix_(*(axis.stored for axis in move.axes))
         fitted = self._initial_value(spec, move)
-        if not stored.state.size:  # migrated quantiles keep their empty sketches
+        # Without stored state, only the weights move. The quantiles of earlier releases get empty sketches in this way.
+        if not stored.state.size:
             fitted.weights[new_indexes] = stored.weights[stored_indexes]
             return fitted
 
-        for new, old in zip(
-            _weights_and_state_views(fitted, spec),
-            _weights_and_state_views(stored, spec),
-            strict=True,
-        ):
-            new[new_indexes] = old[stored_indexes]
+        fitted_views = _weights_and_state_views(fitted, spec)
+        stored_views = _weights_and_state_views(stored, spec)
+        for fitted_view, stored_view in zip(fitted_views, stored_views, strict=True):
+            fitted_view[new_indexes] = stored_view[stored_indexes]
 
         # The remaining state, such as the step count, belongs to the whole variable.
         states = _states_per_weight(spec)
@@ -188,7 +192,11 @@ class DenseFit:
         return fitted
 
     def _initial_value(self, spec: DenseSpec, move: Move) -> DenseDelta:
-        """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
+        """Return the variable's initial weights and optimizer state.
+
+        The parts that read numeric inputs get no random weights. Explicit initial values, such as those of a PyTorch
+        module, are scaled to nearly zero at the indexes in `move.zeroed`.
+        """
         # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.dense.store import DenseStore
 
@@ -203,17 +211,19 @@ class DenseFit:
         # optimizer state from the second copy.
         variable = DenseStore([spec], self._seed).export()[spec.name]
         zeroed = DenseStore([replace(spec, init_scale=None)], self._seed).export()[spec.name]
+        for part_index in self._numeric_parts(spec):
+            views = _weights_and_state_views(variable, spec)
+            zeroed_views = _weights_and_state_views(zeroed, spec)
+            for view, zeroed_view in zip(views, zeroed_views, strict=True):
+                view[part_index] = zeroed_view[part_index]
+        return variable
+
+    def _numeric_parts(self, spec: DenseSpec) -> Iterator[tuple[slice, ...]]:
+        """Yield the index of each part that reads a numeric input, such as [:, begin:end] for a part of axis 1."""
         for axis, parts in enumerate(spec.parts):
             for name, begin, extent in _with_start_offsets(parts or ()):
                 if self._names.is_numeric_input(name):
-                    part_index = (slice(None),) * axis + (slice(begin, begin + extent),)
-                    for new, zero in zip(
-                        _weights_and_state_views(variable, spec),
-                        _weights_and_state_views(zeroed, spec),
-                        strict=True,
-                    ):
-                        new[part_index] = zero[part_index]
-        return variable
+                    yield (slice(None),) * axis + (slice(begin, begin + extent),)
 
 
 def can_adapt_dense(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
@@ -228,6 +238,7 @@ def _move_regression(
     """Match the inputs of two regressions by name. Return None if the stored one fits as it is."""
     inputs = _regression_inputs(stored.parts)
     positions: dict[str | None, int] = {name: at for at, name in enumerate(inputs)}
+    # A new input has no position. Nor has a reset one, whose stored name is None.
     sources = [positions.get(names.stored_name(name)) for name in _regression_inputs(job.parts)]
 
     state_size = job.optimizer.state_width(job.size)
@@ -241,6 +252,7 @@ def _regression_inputs(axes: Sequence[Parts | None]) -> list[str]:
     """Return the names of a regression's inputs, whose rows lie between its fixed terms and its stumps."""
     if not axes or axes[0] is None:
         return []
+    # The first part of the row axis holds the fixed terms, and the last part holds the stumps.
     return [name for name, _ in axes[0][1:-1]]
 
 
@@ -256,6 +268,7 @@ def _axis_mappings(
     for stored_extent, extent, stored_parts, parts in zip(
         stored.shape, job.shape, stored.parts or no_parts, job.parts or no_parts, strict=True
     ):
+        # Without named parts on both sides, an axis can only stay as it is.
         if stored_parts is None or parts is None:
             if stored_extent != extent:
                 return None
@@ -270,7 +283,10 @@ def _axis_mappings(
 
 
 def _match_axis(stored: Parts, job: Parts, names: PartNames) -> AxisMatch | None:
-    """Return the new and old indexes of the features in both layouts, or None if incompatible."""
+    """Return the new and stored indexes of the parts that both layouts have.
+
+    The result is None if they share no part, or if a shared part has changed its extent.
+    """
     stored_ranges = {name: (begin, extent) for name, begin, extent in _with_start_offsets(stored)}
     new_indexes = []
     stored_indexes = []
@@ -303,6 +319,7 @@ def _is_identity_mapping(extent_before: int, extent: int, axis: AxisMatch) -> bo
 
 def _states_per_weight(spec: DenseSpec) -> int:
     """Return by how many floats the optimizer state grows with each further weight."""
+    # A width of 1 is a special case for the Kalman optimizer, so this compares the widths 2 and 3.
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 
@@ -315,5 +332,6 @@ def _weights_and_state_views(variable: DenseDelta, spec: DenseSpec) -> list[F32]
     states = _states_per_weight(spec)
     if isinstance(spec.optimizer, QuantileSketch):  # its state is stored row by row
         return [weights, *np.moveaxis(variable.state.reshape(*weights.shape, states), -1, 0)]
-    kept = variable.state[: states * weights.size].reshape(states, *weights.shape)
-    return [weights, *kept]
+    # Other optimizers store one whole array after another, and then any state of the whole variable.
+    per_weight_states = variable.state[: states * weights.size].reshape(states, *weights.shape)
+    return [weights, *per_weight_states]

@@ -20,7 +20,7 @@ COUNT_KINDS = ("statistic", _PAIR_COUNT)
 
 
 class _Identity(NamedTuple):
-    """The keys of a label that renaming it leaves unchanged."""
+    """The keys of a label that renaming it leaves unchanged. `given` is the label on which it is conditional."""
 
     column: str
     positive_if: str | None
@@ -39,12 +39,18 @@ def label_sources(stored: ModelDescription, job: ModelDescription) -> tuple[int 
     if len(stored.labels) == len(job.labels) == 1:
         return (0,)
 
+    # Each candidate is a pair of a label of the job and a stored label.
     same_name = [(name, name) for name in job.labels if name in stored.labels]
-    before = _identities(stored)
-    now = _identities(job)
-    same_quantity = [(new, old) for new in now for old in before if now[new] == before[old]]
+    stored_identities = _identities(stored)
+    same_quantity = [
+        (new, old)
+        for new, identity in _identities(job).items()
+        for old, stored_identity in stored_identities.items()
+        if identity == stored_identity
+    ]
 
-    # If the stored columns are only assumed, a name is the better evidence.
+    # The best evidence is that both agree. The checkpoints of earlier releases do not record the labels' columns, so
+    # their quantities are only assumed, and a name alone is then the best evidence.
     knows_columns = all(target.column for target in stored.label_targets)
     certain = [pair for pair in same_name if pair in same_quantity or not knows_columns]
 
@@ -77,11 +83,11 @@ def redefined_labels(stored: ModelDescription, job: ModelDescription) -> dict[st
     for name, stored_name in kept.items():
         before = stored.targets_by_label[stored_name]
         now = job.targets_by_label[name]
-        # Compare conditions by their stored names, and ignore the keys that the checkpoint lacks.
-        # `given` names the label on which this one is conditional. "" stands for a new label, and matches no stored
-        # one.
+        # `given` names the label on which this one is conditional, so compare it by its stored name. A new label gets
+        # "", which matches no stored one.
         if now.given is not None:
             now = now._replace(given=kept.get(now.given, ""))
+        # Ignore the keys that the checkpoint of an earlier release lacks.
         if before.column is None:
             now = now._replace(column=None, positive_if=None)
 
@@ -120,6 +126,7 @@ def describe_label_changes(stored: ModelDescription, job: ModelDescription) -> l
         elif name != stored_name:
             notes.append(f"label renamed: {stored_name} is now {name}, and keeps its weights")
 
+    # A deepfm with several labels has a variable LABEL.pairs for each.
     has_pair_weights = any(f"{name}.pairs" in stored.dense for name in kept.values())
     if has_pair_weights and not job.has_several_labels:
         notes.append(
@@ -168,7 +175,10 @@ def renamed_counts(stored: ModelDescription, job: ModelDescription) -> dict[str,
 def _split_count_name(
     count: FeatureDescription, labels: Collection[str], job: ModelDescription
 ) -> tuple[str | None, str]:
-    """Return the label in a count's name, or None if it has none of `labels`, and the rest of the name."""
+    """Return the label and the measure in a count's name, such as ("click", "rate 1h").
+
+    If the name has none of `labels`, the label is None, and the measure is everything after the features.
+    """
     after_key = count.name.removeprefix(_key_prefix(count, renamed={}))
 
     # A label's name may start with that of another, so the longest is tried first.

@@ -52,9 +52,11 @@ class LabelFit:
         width = len(moved.sources)
         weights = np.zeros((len(rows.weights), width), np.float32)
         _copy_columns(rows.weights, weights, moved.sources)
-        if not rows.state.shape[1]:
+        has_optimizer_state = rows.state.shape[1] > 0
+        if not has_optimizer_state:
             return replace(rows, weights=weights)
 
+        # All columns start with fresh state. The kept ones then get their stored state, if the optimizer is the same.
         optimizer = self._tables[table].optimizer
         state = initial_state(optimizer, weights, are_trained=True)
         if optimizer.name == moved.stored.optimizer:
@@ -81,8 +83,9 @@ class LabelFit:
 
 
 def _copy_columns(stored: F32, out: F32, sources: Sources) -> None:
+    """Copy column sources[i] of `stored` to column i of `out`, unless that source is None."""
     kept = {column: source for column, source in enumerate(sources) if source is not None}
-    out[:, [*kept]] = stored[:, [*kept.values()]]
+    out[:, list(kept)] = stored[:, list(kept.values())]
 
 
 def _move_statistics(stored: F32, sources: Sources, shape: tuple[int, ...]) -> F32:
@@ -98,7 +101,8 @@ def _move_statistics(stored: F32, sources: Sources, shape: tuple[int, ...]) -> F
         stored = np.array([count, np.clip(mean, 0, 1), 0], np.float32)
 
     rows = np.zeros((len(sources), STATISTICS_PER_LABEL), np.float32)
-    _copy_columns(stored.reshape(-1, STATISTICS_PER_LABEL).T, rows.T, sources)
+    stored_rows = stored.reshape(-1, STATISTICS_PER_LABEL)
+    _copy_columns(stored_rows.T, rows.T, sources)  # transposed, each label is a column
 
     if shape == _BASE_RATE_SHAPE:
         count, mean, _ = rows[0].tolist()

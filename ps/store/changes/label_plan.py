@@ -55,12 +55,14 @@ class _OwnedVariable(NamedTuple):
 
 
 _STACKING = _OwnedVariable("stacking", "stacking:{}")
+# The variables of the stages around a model, such as calibration. A PyTorch module can have these too.
 _STAGE_VARIABLES = (
     _STACKING,
     _OwnedVariable("platt_scaling", "platt_scaling:{}"),
     _OwnedVariable("floor", "floor:{}"),
     _OwnedVariable("labels.extremes", "labels.extremes:{}"),
 )
+# Only a model with `experts` has gates.
 _GATE = _OwnedVariable(None, "{}.gate")
 _DEEPFM_VARIABLES = (
     _OwnedVariable("linear", "{}.linear"),
@@ -111,7 +113,7 @@ def plan_labels(
     """Plan the conversion of a checkpoint to the job's labels. The parts in `reset` are not converted."""
     sources = label_sources(stored, job)
     if sources is None or not (stored.label_targets and job.label_targets):
-        return LabelPlan(stored)
+        return LabelPlan(stored)  # one side's labels are unknown, so nothing is converted
 
     renamed = _new_input_names(stored, job)
     are_labels_unchanged = stored.labels == job.labels and sources == tuple(range(len(sources)))
@@ -133,18 +135,21 @@ def plan_labels(
             continue
 
         variable = _with_renamed_inputs(stored_variable, renamed)
+        # The statistics are missing from `new_names` if they no longer apply. They then stay as they are stored.
         if name == statistics and source in new_names:
             dense[name] = replace(variable, shape=_statistics_shape(job))
+            variables[name] = MovedVariable(source, variable)
         elif name != source:
             dense[name] = _converted_variable(variable, job.dense.get(name))
+            variables[name] = MovedVariable(source, variable)
         else:
             dense[name] = variable
-            continue
-        variables[name] = MovedVariable(source, variable)
 
     tables = {}
-    for name in (stored.tables.keys() & job.tables.keys()).difference(reset):
+    shared_tables = stored.tables.keys() & job.tables.keys()
+    for name in shared_tables.difference(reset):
         moved = _move_columns(name, stored, job, sources)
+        # A table needs no conversion if all its columns stay in place.
         if moved is not None and moved.sources != tuple(range(moved.stored.width)):
             tables[name] = moved
 
@@ -193,7 +198,7 @@ def has_another_loss(regression: str, stored: ModelDescription, job: ModelDescri
 
 
 def _rescaled_labels(stored: ModelDescription, job: ModelDescription) -> list[str]:
-    """Return the labels whose stored statistics no longer apply."""
+    """Return the labels whose stored statistics no longer apply, because their `loss` or `given` has changed."""
     if not stored.label_targets or statistics_variable(stored.targets_by_label) not in stored.dense:
         return []
     changes = redefined_labels(stored, job)
@@ -249,8 +254,10 @@ def _with_renamed_inputs(
     variable: DenseDescription, renamed: Mapping[str, str]
 ) -> DenseDescription:
     """Return a description in which the inputs have their new names. `renamed` maps stored names to new ones."""
-    # The input of a removed label must not be mistaken for the input that takes its name.
-    names = {name: f"{name} (removed)" for name in renamed.values()} | dict(renamed)
+    # If "a" is renamed to "b", a stored input "b" must not be mistaken for it. Unless that input is renamed too, it
+    # belongs to a removed label, and gets a name that matches none of the job's inputs.
+    names = {name: f"{name} (removed)" for name in renamed.values()}
+    names.update(renamed)
 
     def rename(parts: Parts) -> Parts:
         return tuple((names.get(name, name), extent) for name, extent in parts)
@@ -287,7 +294,11 @@ def _move_columns(
 def _move_linear_weights(
     before: TableDescription, now: TableDescription, stored_labels: int, sources: Sources
 ) -> MovedColumns | None:
-    """Move the columns of rows that hold a linear weight for each label, and then the shared embedding."""
+    """Move the columns of rows that hold a linear weight for each label, and then the shared embedding.
+
+    The result takes only those properties from `now` that a change of labels explains. All others stay as stored, so
+    that the compatibility check still reports them.
+    """
     columns = (*sources, *range(stored_labels, before.width))
     if len(columns) != now.width:
         return None
@@ -320,7 +331,11 @@ def _move_pair_counts(
     stored_labels: Sequence[int],
     sources: Sequence[int | None],
 ) -> MovedColumns | None:
-    """Move the columns of rows that hold a number of examples, and then two sums for each counted label."""
+    """Move the columns of rows that hold a number of examples, and then two sums for each counted label.
+
+    stored_labels: The positions of the stored labels that have pair counts, in the order of their columns.
+    sources: The stored position of each of the job's labels that have pair counts, or None for a new label.
+    """
     columns: list[int | None] = [0]
     for source in sources:
         if source in stored_labels:
@@ -344,9 +359,13 @@ def _move_counters(
     if old is None or new is None or replace(old, outcomes=new.outcomes) != new:
         return None
 
-    # Views are the first outcome. A feed counts only its first label after them.
-    outcome_of: dict[int | None, int] = {label: 1 + label for label in range(old.outcomes - 1)}
-    outcomes = [0, *(outcome_of.get(source) for source in sources[: new.outcomes - 1])]
+    # Outcome 0 counts views, and outcome 1 + i counts label i. Not all labels need one: a feed counts only its first.
+    outcomes: list[int | None] = [0]
+    for source in sources[: new.outcomes - 1]:
+        if source is not None and 1 + source < old.outcomes:
+            outcomes.append(1 + source)
+        else:
+            outcomes.append(None)
     if len(outcomes) != new.outcomes:
         return None
 
