@@ -76,9 +76,10 @@ _MOST_UNSAVED = 1 << 17
 _MOST_UNWRITTEN_BYTES = 32 << 20
 # How often the joiner reports its committed offsets to the input streams, which must retain all later records.
 _KEEP_EVERY_S = 10.0
+# Join early once the gathered records have this size.
 _MOST_GATHERED_BYTES = 8 << 20
+# The timeout for input is _TAKE_S, multiplied by _IDLE_TAKES if the joiner is idle. Any poll result ends the wait.
 _TAKE_S = 0.05
-# The timeout for input is _TAKE_S, multiplied by this factor if the joiner is idle. Any poll result ends the wait.
 _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
@@ -189,12 +190,14 @@ class JoinerProcess(CloseOnExit):
 
         self._changes = PendingChanges()
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
+        # The number of offsets read, and the size of the examples built, since the last commit.
         self._unsaved = self._unwritten_bytes = 0
         # The records that were read but not joined yet, by stream. All batches in one list have the same schema.
         self._pending: dict[str, list[pa.RecordBatch]] = {}
         self._pending_rows = self._pending_bytes = 0
         self._join_at_s = self._clock.monotonic_s()
         self._commit_source_offsets()
+        # The segment that was being filled at the last commit. The next commit looks for full ones from there on.
         self._first_open_segment = self._joiner.segments.newest
         self._committed_s = self._clock.monotonic_s()
 
@@ -268,6 +271,7 @@ class JoinerProcess(CloseOnExit):
         if self._pending or self._joiner.is_reloading:
             return 0.0
 
+        # A joiner that has caught up is 1 microsecond behind the inputs.
         is_behind = self._joiner.watermark_us < self._inputs.watermark_us() - 1
         return _TAKE_S if is_behind or self._has_uncommitted_work else _TAKE_S * _IDLE_TAKES
 
@@ -285,11 +289,13 @@ class JoinerProcess(CloseOnExit):
     def _next_join_time_s(self, watermark_us: int, streams: set[str]) -> float:
         """Return the monotonic time of the next join step. The last step read `streams` and was given `watermark_us`."""
         now_s = self._clock.monotonic_s()
-        if not streams or self._joiner.watermark_us < watermark_us - 1:
+        is_behind = self._joiner.watermark_us < watermark_us - 1
+        if not streams or is_behind:
             # Join at once if the last step had no records, or if it left due examples unwritten.
             return now_s
         # Wait for the next impressions only if no records await a commit and no saved impressions await loading.
-        if self._await_s and IMPRESSIONS in streams and not (self._unsaved or self.is_reloading):
+        expects_impressions = self._await_s > 0 and IMPRESSIONS in streams
+        if expects_impressions and not self._unsaved and not self.is_reloading:
             return now_s + self._await_s
         commit_s = self._committed_s + self._plan.commit_every_s
         return min(now_s + self._gather_s, commit_s)
@@ -297,8 +303,8 @@ class JoinerProcess(CloseOnExit):
     def _buffer_chunk(self, taken: StreamChunk) -> None:
         records = taken.chunk.columns
         span = taken.chunk.span
-        before = self._pending.get(taken.stream)
-        if before and not before[0].schema.equals(records.schema):
+        buffered = self._pending.get(taken.stream)
+        if buffered and not buffered[0].schema.equals(records.schema):
             # Join the buffered records first, because concatenating two schemas could change the types of keys and
             # times. Do not pass the inputs' watermark: it already counts the new chunk, which is not joined yet.
             self._join_buffered(BEFORE_ALL)
@@ -308,6 +314,7 @@ class JoinerProcess(CloseOnExit):
         self._pending_bytes += records.get_total_buffer_size()
         self._unsaved += span.end - span.begin
         if taken.stream == IMPRESSIONS and self._await_s:
+            # The awaited impressions have arrived, so join them by the next commit.
             self._join_at_s = min(self._join_at_s, self._committed_s + self._plan.commit_every_s)
 
     def _join_buffered(self, watermark_us: int) -> None:
@@ -319,7 +326,7 @@ class JoinerProcess(CloseOnExit):
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
 
-        warned = {*self._joiner.warnings}
+        earlier_warnings = {*self._joiner.warnings}
         crash_point("joiner.join")
         joined = self._joiner.step(
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
@@ -331,7 +338,7 @@ class JoinerProcess(CloseOnExit):
             if size > _LARGE_STEP_BYTES:
                 self._joiner.warnings.add(_SIMULTANEOUS)
 
-        for warning in sorted(self._joiner.warnings - warned):
+        for warning in sorted(self._joiner.warnings - earlier_warnings):
             logger.warning("%s", warning)
         for name, message in _WARNINGS.items():
             count = getattr(self.counts, name)
@@ -374,6 +381,7 @@ class JoinerProcess(CloseOnExit):
             is_kept = ~deleted_record_mask(examples, self._deletions.ids)
             examples = filter_rows(examples, is_kept) if is_kept.any() else None
 
+        # The last era holds the current label settings. Only a commit with examples takes a new sequence number.
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
         state = replace(
             self._state,
@@ -464,8 +472,8 @@ class JoinerProcess(CloseOnExit):
             self._append_examples(examples, state)
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
         # With a partitioner, the sources already drop other joiners' records, so this joiner keeps all that it reads.
-        share = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
-        joiner = restore_joiner(plan.spec, state, self._store, *share, plan.memory_bytes)
+        part, parts = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
+        joiner = restore_joiner(plan.spec, state, self._store, part, parts, plan.memory_bytes)
         return with_label_settings(state, plan.spec, joiner.segments.newest), joiner
 
 
@@ -491,7 +499,8 @@ def restore_joiner(
         # watermark of each era (a period with the same label settings) in which the segment existed.
         phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers_segment(shown.segment)]
-        phases[np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])] = WRITTEN
+        is_written = np.logical_or.reduce([era.written_mask(shown.shown_us) for era in eras])
+        phases[is_written] = WRITTEN
         for era in eras:
             phases[era.finalized_mask(shown.shown_us, shown.is_held)] = ENDED
 
@@ -511,12 +520,14 @@ def restore_joiner(
     # the ranges of past eras, so that old settings never apply to new impressions.
     segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
-        created = next(era for era in state.eras if era.covers_segment(number))
-        joiner.restore_actions(_renumber_labels(actions, created.labels, spec))
+        # Saved actions refer to labels by their index in the era in which the segment was created.
+        first_era = next(era for era in state.eras if era.covers_segment(number))
+        joiner.restore_actions(_renumber_labels(actions, first_era.labels, spec))
 
     # Each era closed the label windows of the impressions up to its time in this list.
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
-    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.deleted_until_us())
+    ended_us = max(ends_us, default=2 * BEFORE_ALL)  # without an era, no window has closed
+    joiner.resume(saved, ended_us, store.deleted_until_us())
     return joiner
 
 
@@ -527,6 +538,7 @@ def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec)
         return actions
 
     # A lookup table over all uint8 labels. Those from REPORTED on mark clients' reports, and stay the same.
+    # The other labels map to their new index, or to -1 if they were removed.
     new_numbers = np.arange(256)
     new_numbers[:REPORTED] = -1
     new_numbers[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
@@ -537,7 +549,7 @@ def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec)
 def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
     """Return `state` with the label settings of `spec`. If they changed, they apply from segment number `segment` on."""
     labels = tuple(label.name for label in spec.labels)
-    new = SettingsEra(
+    new_era = SettingsEra(
         spec.write_delay_us,
         spec.close_delay_us,
         labels,
@@ -545,7 +557,9 @@ def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinS
         late_us=spec.late_us,
         deferred_us={labels[number]: us for number, us in spec.deferred_delays_us.items()},
     )
-    if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:
+    # Compare the settings, regardless of the last era's watermark.
+    if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new_era:
         return state
-    ended = [replace(era, end=segment if era.end is None else era.end) for era in state.eras]
-    return replace(state, eras=(*ended, new))
+
+    ended_eras = [replace(era, end=segment if era.end is None else era.end) for era in state.eras]
+    return replace(state, eras=(*ended_eras, new_era))

@@ -41,12 +41,13 @@ class RecentTimes:
         self._times = window[-_KEPT:]
         self.records += len(times)
         if reached_us is not None and len(window) < 2 * LEAST_NEIGHBOURS:
-            # Pad the window with times just before `reached_us`.
+            # Outliers are judged by their neighbors. Add some, with times just before `reached_us`.
             window = np.concatenate([reached_us + np.arange(-LEAST_NEIGHBOURS, 0), window])
 
         # Number the times consecutively, in place of stream offsets. corrected_times() returns BELIEVED for each time
         # that is not an outlier among its neighbors.
-        offsets = np.arange(len(window)) + max(self.records - len(window), 0)
+        first_offset = max(self.records - len(window), 0)  # a padded window starts at 0
+        offsets = np.arange(len(window)) + first_offset
         corrected = corrected_times(offsets, window, LEAST_JUMP_US, now_us)[-len(times) :]
         is_trusted = corrected == BELIEVED
         if reached_us is not None:

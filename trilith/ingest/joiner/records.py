@@ -1,4 +1,8 @@
-"""Extraction of keys, times and values from the joiner's input records, and counts of their outcomes."""
+"""Extraction of keys, times and values from the joiner's input records, and counts of their outcomes.
+
+A join key is two 64-bit hashes: one of the request and the item, and one of the request alone. A record is usable
+if it has a key and an event time that is not after `latest_us`. Unusable records are returned too, and masked out.
+"""
 
 from __future__ import annotations
 
@@ -133,24 +137,26 @@ def extract_actions(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
 ) -> tuple[NewActions, Bool]:
     """Extract user actions, repeated for each label that they match, and a mask of the valid ones."""
-    # Without an action column, every record counts as unusable.
-    wanted = [np.arange(records.num_rows)]
+    # Find the matching rows of each label. Without an action column, every record is returned once, as unusable.
+    rows_by_label = [np.arange(records.num_rows)]
     if ACTION in records.schema.names:
         names = as_strings(records[ACTION])[0]
-        wanted = [np.flatnonzero(_equals_mask(names, label.action)) for label in labels]
-    numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(rows) for rows in wanted])
-    records = records.take(arrow_array(np.concatenate(wanted)))
+        rows_by_label = [np.flatnonzero(_equals_mask(names, label.action)) for label in labels]
+    label_indices = np.repeat(
+        np.arange(len(rows_by_label), dtype=np.uint8), [len(rows) for rows in rows_by_label]
+    )
+    records = records.take(arrow_array(np.concatenate(rows_by_label)))
 
     keys, usable = compute_join_keys(records)
-    times_us, timed = event_times(records, latest_us)
-    usable &= timed & (ACTION in records.schema.names)
+    times_us, has_time = event_times(records, latest_us)
+    usable &= has_time & (ACTION in records.schema.names)
 
-    values = np.ones(len(numbers))
+    values = np.ones(len(label_indices))
     if VALUE in records.schema.names:
         parsed = parse_numbers(records[VALUE])
         values = np.where(parsed.missing_mask, 1.0, parsed.values)
         usable &= np.isfinite(values)
-    return NewActions(keys, numbers, values, times_us), usable
+    return NewActions(keys, label_indices, values, times_us), usable
 
 
 def not_shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
@@ -160,18 +166,19 @@ def not_shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActio
         return None
     records = records.take(arrow_array(rows))
     keys, has_request = compute_join_keys(records)
-    times_us, timed = event_times(records, latest_us)
+    times_us, has_time = event_times(records, latest_us)
     labels = np.full(len(rows), UNUSED_REQUEST, np.uint8)
     if ITEM in records.schema.names:
         labels[~empty_text_mask(as_strings(records[ITEM])[0])] = UNUSED_ITEM
-    return NewActions(keys, labels, np.ones(len(rows)), times_us), has_request & timed
+    return NewActions(keys, labels, np.ones(len(rows)), times_us), has_request & has_time
 
 
 def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of shown items, with a mask of the valid ones. None if absent.
 
     The reports are in time order. Each yields an action for its request (see request_keys), whose value is the
-    length of its list, and then one per item, whose value is its index in that list.
+    length of its list, and then one per item, whose value is its index in that list. For example, the list
+    [a, null, c] yields the request with the value 3, item a with 0, and item c with 2.
     """
     rows = _rows_with_action(records, REPORT)
     if not len(rows):
@@ -179,11 +186,11 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
 
     records = records.take(arrow_array(rows))
     keys, usable = compute_join_keys(records)
-    times_us, timed = event_times(records, latest_us)
+    times_us, has_time = event_times(records, latest_us)
     column = (
         to_simplest_type(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
     )
-    usable &= timed & ~null_mask(column)
+    usable &= has_time & ~null_mask(column)
 
     # Start with an action for each request. `reports` has the report from which each action comes.
     keys = request_keys(keys)
@@ -206,7 +213,8 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
         item_keys, _ = compute_join_keys(pa.RecordBatch.from_pydict(listed))
         keys = np.concatenate([keys, item_keys])
         reports = np.append(reports, owners)
-        values = np.append(lengths, items - lists.offsets[owners])
+        positions = items - lists.offsets[owners]
+        values = np.append(lengths, positions)
 
     # Sort by time and then by report. The sort is stable, so each request stays ahead of its items.
     order = np.lexsort((reports, times_us[reports]))
@@ -224,8 +232,8 @@ def _rows_with_action(records: pa.RecordBatch, action: str) -> I64:
 
 def null_future_times(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
     """Return the records, with event times later than `latest_us` (int64[n]) replaced by null."""
-    times_us, known = event_times(records, AFTER_ALL)
-    is_future = known & (times_us > latest_us)
+    times_us, has_time = event_times(records, AFTER_ALL)
+    is_future = has_time & (times_us > latest_us)
     if not is_future.any():
         return records
     index = records.schema.get_field_index(TIME)
@@ -245,19 +253,19 @@ def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBa
 
     An unreadable time becomes null, so that workers quarantine the record.
     """
-    times_us, known = event_times(records, AFTER_ALL)
+    times_us, has_time = event_times(records, AFTER_ALL)
     rows = InputRows(records, times_us)
     if rows.has_typed_column(spec.column):
         has_own_time = ~null_mask(to_simplest_type(records[spec.column]))
         try:
             times_us = np.where(has_own_time, spec.extract(rows), times_us)
-            known = known | has_own_time
-            known[[row for row in rows.rejections if has_own_time[row]]] = False
-        except FeatureError:
-            known &= ~has_own_time
+            has_time = has_time | has_own_time
+            has_time[[row for row in rows.rejections if has_own_time[row]]] = False
+        except FeatureError:  # the whole column is unreadable
+            has_time &= ~has_own_time
 
     columns: dict[str, Any] = dict(zip(records.schema.names, records.columns, strict=True))
-    columns[spec.column] = pa.array(times_us, pa.timestamp("us", "UTC"), mask=~known)
+    columns[spec.column] = pa.array(times_us, pa.timestamp("us", "UTC"), mask=~has_time)
     return pa.RecordBatch.from_pydict(columns)
 
 
@@ -268,12 +276,12 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
     column = records[TIME]
     if pa.types.is_integer(column.type):
         times_us = to_int64_filled(column)
-        known = ~null_mask(column)
+        has_time = ~null_mask(column)
     else:
         values = parse_numbers(column).values
-        known = np.abs(values) < AFTER_ALL
-        times_us = np.where(known, values, 0.0).astype(np.int64)
-    return times_us, known & (times_us > BEFORE_ALL) & (times_us <= latest_us)
+        has_time = np.abs(values) < AFTER_ALL  # also false for NaN
+        times_us = np.where(has_time, values, 0.0).astype(np.int64)
+    return times_us, has_time & (times_us > BEFORE_ALL) & (times_us <= latest_us)
 
 
 def _equals_mask(texts: Any, text: str) -> Bool:

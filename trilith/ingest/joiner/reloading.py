@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     # per impression. See `phase` and `reported` in JoinEntries.
     ReadSegment = Callable[[int], tuple[NewImpressions, U8, U32]]
 
+# The low 24 bits of an address, which hold the segment's index.
 _SEGMENT_MASK = np.uint64((1 << 24) - 1)
 # Each join step loads about this many saved impressions (in under 0.1 s), besides those that its records refer to.
 ROWS_PER_STEP = 1 << 15
@@ -56,6 +57,7 @@ class SavedImpressions:
         # For each segment, the earliest time at which one of its impressions is due, or NEVER once it is loaded.
         self._due_us: I64 = np.empty(0, np.int64)
         self._addresses: U64 = np.empty(0, np.uint64)
+        # For each address, whether take() has returned its impressions.
         self._is_taken = np.empty(0, np.bool_)
         # The earliest event time at which an indexed impression may yield an example or a label record.
         self.first_write_us = int(NEVER)
@@ -71,8 +73,9 @@ class SavedImpressions:
         if is_shown.any():
             requests = shown.keys[:, 1][is_shown]
             # A request's impressions are usually adjacent, and need only one address.
-            requests = requests[np.append(requests[1:] != requests[:-1], [True])]
-            addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._segment_numbers))
+            is_last_of_run = np.append(requests[1:] != requests[:-1], [True])
+            index = np.uint64(len(self._segment_numbers))
+            addresses = (requests[is_last_of_run] & ~_SEGMENT_MASK) | index
             self._segment_numbers.append(shown.segment)
 
             due_us = self._due_times_us(shown.shown_us, phases, reported)
@@ -92,18 +95,18 @@ class SavedImpressions:
 
     def take(self, requests: U64) -> np.ndarray:
         """Return the impressions of the requests with these hashes, unless they were returned before."""
-        places = find_address_indices(self._addresses, requests, _SEGMENT_MASK)
-        places = places[~self._is_taken[places]]
-        self._is_taken[places] = True
-        addresses = self._addresses[places]
+        address_indices = find_address_indices(self._addresses, requests, _SEGMENT_MASK)
+        address_indices = address_indices[~self._is_taken[address_indices]]
+        self._is_taken[address_indices] = True
+        addresses = self._addresses[address_indices]
 
         batches = [np.empty(0, ROW)]
-        indices = addresses & _SEGMENT_MASK
-        for index in np.unique(indices).tolist():
+        segment_indices = addresses & _SEGMENT_MASK
+        for index in np.unique(segment_indices).tolist():
             shown, phases, reported = self._read(self._segment_numbers[index])
-            wanted = addresses[indices == index]
+            wanted = addresses[segment_indices == index]
             # Compute the address of every impression in the segment, and search for it among the sorted wanted ones.
-            stored = shown.keys[:, 1] & ~_SEGMENT_MASK | index
+            stored = (shown.keys[:, 1] & ~_SEGMENT_MASK) | index
             is_wanted = wanted.take(np.searchsorted(wanted, stored), mode="clip") == stored
             selected = np.flatnonzero(is_wanted & ~shown.is_held)
 
@@ -117,7 +120,8 @@ class SavedImpressions:
             rows["reported"] = reported[selected]
             rows["segments"] = shown.segment
             rows["places"] = selected
-            # Negative numbers put these impressions before all new ones, in their order of arrival.
+            # `serial` is the rank in the order of arrival. Its high half orders the segments, and its low half their
+            # rows. It is negative, so that these impressions come before all new ones.
             rows["serial"] = ((index - len(self._segment_numbers)) << 32) + selected
             batches.append(rows)
         return np.concatenate(batches)
@@ -132,14 +136,18 @@ class SavedImpressions:
         while (first_us := self.first_due_us) != NEVER:
             if count >= ROWS_PER_STEP and first_us > overdue_us:
                 return
-            is_due = first_us <= max(overdue_us, due_us)
-            index = self._due_us.argmin() if is_due else np.flatnonzero(self._due_us != NEVER)[-1]
+
+            if first_us <= max(overdue_us, due_us):
+                index = self._due_us.argmin()  # the segment that is due first
+            else:
+                index = np.flatnonzero(self._due_us != NEVER)[-1]  # the newest unloaded segment
             self._due_us[index] = NEVER
             shown, *_ = self._read(self._segment_numbers[index])
             count += len(shown.keys)
             yield self.take(shown.keys[:, 1])
 
     def _due_times_us(self, shown_us: I64, phases: U8, reported: U32) -> I64:
+        """Return when impressions are next due. A WRITTEN one is due earlier if it awaits a deferred label."""
         waits_us = np.where(
             phases == WRITTEN, self._spec.next_delays_us(reported), self._waits_us[phases]
         )

@@ -41,7 +41,13 @@ class HeldCandidates:
 
     The table has an entry for each candidate or reported item, and one for each request (request_keys).
     `reported` is 0, or the reported position plus 1. A request's position is the first one after its reports.
-    WRITTEN marks a report that was counted as unmatched, but still waits for its candidate.
+
+    An entry is in one of these states:
+
+    candidate  phase    meaning                                       when it is due
+    arrived    WAITING  The candidate is held for a report.           It expires and becomes ENDED.
+    NOT_SHOWN  WAITING  A report waits for its candidate.             It counts as unmatched, and becomes WRITTEN.
+    NOT_SHOWN  WRITTEN  The report was counted, but still waits.      It becomes ENDED, and `reported` is cleared.
     """
 
     def __init__(
@@ -55,9 +61,11 @@ class HeldCandidates:
 
     def restore(self, shown: NewImpressions, is_ended: Bool) -> None:
         """Restore the candidates among the impressions of a saved segment."""
-        held = shown.is_held & ~is_ended
+        is_unexpired = shown.is_held & ~is_ended
         expired = shown.filter(shown.is_held & is_ended)
-        self.hold(shown.filter(held), np.flatnonzero(held))
+        self.hold(shown.filter(is_unexpired), np.flatnonzero(is_unexpired))
+
+        # Remember the expired candidates, and each of their requests once.
         requests, first = np.unique(expired.keys[:, 1], return_index=True)
         self._expired.add(requests, expired.shown_us[first])
         self._expired.add(expired.keys[:, 0], expired.shown_us)
@@ -68,10 +76,14 @@ class HeldCandidates:
 
     def non_duplicate_indices(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
         """Return the indices of the candidates that are not duplicates. Those up to `ended_us` may have expired."""
-        is_new = shown_us > ended_us
-        is_new[~is_new] = ~self._expired.contains(keys[~is_new, 0], shown_us[~is_new])
-        rows = np.flatnonzero(is_new)
-        return rows[self._table.new_impression_indices(self._table.find_or_create(keys[rows]))]
+        is_old = shown_us <= ended_us
+        has_expired = np.zeros(len(keys), np.bool_)
+        has_expired[is_old] = self._expired.contains(keys[is_old, 0], shown_us[is_old])
+        rows = np.flatnonzero(~has_expired)
+
+        # Keep the first row of each entry that has no candidate yet.
+        entries = self._table.find_or_create(keys[rows])
+        return rows[self._table.new_impression_indices(entries)]
 
     def hold(self, candidates: NewImpressions, places: I64) -> U64:
         """Hold unseen candidates, which are at `places` of their segment. Return the keys of those reported."""
@@ -87,7 +99,8 @@ class HeldCandidates:
         table.segments[entries] = candidates.segment
         table.places[entries] = places[rows]
         table.set_due(entries, candidates.shown_us[rows] + self._spec.close_delay_us)
-        return keys[new[table.reported[entries] > 0]]
+        is_reported = table.reported[entries] > 0
+        return keys[new[is_reported]]
 
     def assign_positions(self, reports: NewActions) -> NewActions:
         """Return the result of shown_reports() with positions, which continue after a request's earlier reports."""
@@ -99,12 +112,13 @@ class HeldCandidates:
         bounds = np.append(np.flatnonzero(request_key_mask(reports.keys)), len(entries))
         requests = entries[bounds[:-1]]
         _, inverse, counts = np.unique(requests, return_inverse=True, return_counts=True)
-        has_several_reports = (table.reported[requests] > 0) | (counts[inverse] > 1)
+        was_reported_before = table.reported[requests] > 0
+        has_several_reports = was_reported_before | (counts[inverse] > 1)
 
-        known: dict[np.int32, float] = {}
+        known_positions: dict[np.int32, float] = {}
         for report in np.flatnonzero(has_several_reports):
             rows = slice(bounds[report], bounds[report + 1])
-            self._continue_positions(entries[rows], values[rows], known)
+            self._continue_positions(entries[rows], values[rows], known_positions)
         return reports._replace(values=values)
 
     def _continue_positions(
@@ -116,14 +130,16 @@ class HeldCandidates:
         """
         for entry in entries:
             known.setdefault(entry, self._table.reported[entry] - 1.0)
-        # Row 0 is the request, and `end` is its first free position. `earlier` has each item's known position, and
-        # `new` has the listed positions of the items without one.
+
+        # Row 0 is the request, and `end` is its first free position. `earlier` has each item's known position or -1,
+        # and `new` has the listed positions of the items without one.
         request = entries[0]
         end = known[request]
         earlier = np.array([known[entry] for entry in entries[1:]])
         new = positions[1:][earlier < 0]
 
-        # A list with an item at its known position is the whole list. So is one whose nulls skip that far.
+        # The list needs no shift if its first new item is already at `end` or later, as in [null, null, c], or if it
+        # repeats an item at its known position, as in [a, b, c]. Otherwise it continues the earlier reports.
         is_continuation = len(new) > 0 and new[0] < end and not (positions[1:] == earlier).any()
         if is_continuation:
             # Append a list of only new items as a whole. Otherwise, move the first new item to `end`.
@@ -140,24 +156,24 @@ class HeldCandidates:
         table = self._table
         entries = table.find_or_create(reports.keys)
         # Find the first row of each entry that has no report yet, in the order in which the entries were created.
-        first = np.unique(table.serial[entries], return_index=True)[1]
-        first = first[table.reported[entries[first]] == 0]
+        first_rows = np.unique(table.serial[entries], return_index=True)[1]
+        first_rows = first_rows[table.reported[entries[first_rows]] == 0]
 
         is_request = request_key_mask(reports.keys)
-        reported = reports.values.astype(np.uint32) + 1
+        reported = reports.values.astype(np.uint32) + 1  # 0 means not reported
         # A request's end grows with every report, whereas an item keeps its first position.
         np.maximum.at(table.reported, entries[is_request], reported[is_request])
-        entries = entries[first]
-        table.reported[entries] = np.maximum(table.reported[entries], reported[first])
+        entries = entries[first_rows]
+        table.reported[entries] = np.maximum(table.reported[entries], reported[first_rows])
 
         # If the candidate has not arrived or has expired, the report waits alone until it counts as unmatched.
         lacks_candidate = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
         table.shown_us[entries[lacks_candidate]] = NOT_SHOWN
         table.phase[entries[lacks_candidate]] = WAITING
         table.set_due(
-            entries[lacks_candidate], reports.times_us[first[lacks_candidate]] + _UNMATCHED_US
+            entries[lacks_candidate], reports.times_us[first_rows[lacks_candidate]] + _UNMATCHED_US
         )
-        held: U64 = reports.keys[first[~lacks_candidate]]
+        held: U64 = reports.keys[first_rows[~lacks_candidate]]
         return held
 
     def impressions(self, keys: U64) -> list[tuple[pa.RecordBatch, U64, I64]]:
@@ -193,7 +209,7 @@ class HeldCandidates:
         """Expire entries. Return the request hashes of the unreported requests and of the unmatched reports."""
         table = self._table
         # A held entry ends now. A report without a candidate is due twice: it is first counted (WRITTEN), and then
-        # ends.
+        # ends, which clears its position.
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
         table.phase[due] = ENDED
@@ -204,7 +220,7 @@ class HeldCandidates:
         table.reported[due[~is_held & (table.phase[due] == ENDED)]] = 0
 
         held = due[is_held]
-        is_item = table.low[held] != table.high[held]
+        is_item = table.low[held] != table.high[held]  # a request's key has two equal hashes
         self._segments.release(table.segments[held[is_item]])
         unreported = held[~is_item & (table.reported[held] == 0)]
         # More candidates of a request can arrive after it has expired.

@@ -48,13 +48,18 @@ class Segments:
         load: Callable[[int], pa.RecordBatch] | None = None,
         read: Callable[[int, I32], pa.RecordBatch] | None = None,
     ) -> None:
-        """Create an empty store. `load` brings an evicted segment back, or `read` reads only some of its rows."""
+        """Create an empty store.
+
+        load: Returns all rows of an evicted segment, given its number. They then stay in memory.
+        read: Returns only the given rows of an evicted segment. take() prefers it to `load`.
+        """
         self._load = load
         self._read = read
         self._segments: dict[int, _Segment] = {}
         # The numbers of the segments in memory.
         self._loaded: set[int] = set()
         self._dropped_segments: list[int] = []
+        # The number of the segment that receives new rows. It is never evicted or dropped.
         self.newest = 0
         # The size of the segments in memory.
         self.n_bytes = 0
@@ -90,12 +95,16 @@ class Segments:
 
     def restore(self, number: int, waiting: int) -> None:
         """Register a segment of impressions saved on disk, of which `waiting` rows are still needed."""
+        # The segment counts as full and evicted, so new rows go to a later one.
         self._segments[number] = _Segment(rows=SEGMENT_ROWS, waiting=waiting)
         self.newest = max(self.newest, number + 1)
         self._drop_if_unneeded(number)
 
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
-        """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
+        """Return row places[i] of segment segments[i], for each i. Columns that a segment lacks are null.
+
+        At least one row must be requested.
+        """
         if segments[0] == segments[-1] and (segments == segments[0]).all():
             return self._read_rows(int(segments[0]), places)
 
@@ -167,6 +176,7 @@ class Segments:
     def load_segment(self, number: int) -> pa.RecordBatch:
         """Return all rows of a segment, loading it if it was evicted."""
         segment = self._segments[number]
+        # Several parts are merged into one, and no parts mean that the segment was evicted.
         if len(segment.parts) != 1:
             if segment.parts:
                 rows = concat_batches(segment.parts)

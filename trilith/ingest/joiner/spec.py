@@ -85,6 +85,7 @@ class JoinSpec:
     "weight" 1 / (1 - p). The earlier negative moved the logit by -p, so both move it by 1 - p, like one
     positive.
 
+    first_us: The first window, which only the policies drop and two_windows have.
     remember_us: How long after its windows, in event time, an impression is accepted and deduplicated.
     tallied: If set, the impression columns of extra records that only update statistics. One is written
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
@@ -181,10 +182,15 @@ class JoinSpec:
         return max(self.write_delay_us or 0, label.window_us, *awaited_us)
 
     def next_delays_us(self, reported: U32) -> I64:
-        """Return how long after written impressions they are due again, given the bit masks of their written labels."""
+        """Return the delay after each written impression at which the joiner must process it again.
+
+        That is the delay of its earliest unwritten deferred label, and at most keep_delay_us.
+
+        reported: For each impression, a bit mask in which bit i is set if deferred label i was written.
+        """
         delays_us = np.full(len(reported), self.keep_delay_us)
         for index, delay_us in self.deferred_delays_us.items():
-            is_unwritten = (reported >> index) & 1 == 0
+            is_unwritten = ((reported >> index) & 1) == 0
             np.minimum(delays_us, delay_us, out=delays_us, where=is_unwritten)
         return delays_us
 

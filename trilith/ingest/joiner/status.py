@@ -36,7 +36,7 @@ class JoinStallDetector:
     """A stall detector for the joiner, which joins impressions with user actions. Any thread may read it.
 
     The joiner stalls if a step takes too long, or if its event-time watermark stops while impressions wait.
-    Compiling a kernel is not a stall.
+    Compiling a kernel is not a stall. Fields are read without a lock, so a status may mix two consecutive steps.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -83,13 +83,14 @@ class JoinStallDetector:
         if moved_s is None or is_compiling():
             return JoinStatus(self._counts, self._fault, earlier=earlier)
 
-        step_s = now_s - max(self._last_step_s, self._compiled_s)
-        still_s = now_s - max(moved_s, self._compiled_s)
-        if step_s <= _STEP_S:
-            step_s = 0.0
-        if still_s <= self._timeout_s + self._held_back_s:
-            still_s = 0.0
-        return JoinStatus(self._counts, self._fault, max(step_s, still_s), earlier)
+        since_step_s = now_s - max(self._last_step_s, self._compiled_s)
+        since_move_s = now_s - max(moved_s, self._compiled_s)
+        # Each duration counts as a stall only beyond its own limit.
+        if since_step_s <= _STEP_S:
+            since_step_s = 0.0
+        if since_move_s <= self._timeout_s + self._held_back_s:
+            since_move_s = 0.0
+        return JoinStatus(self._counts, self._fault, max(since_step_s, since_move_s), earlier)
 
     def _record_compilation(self) -> None:
         self._compiled_s = self._clock.monotonic_s()

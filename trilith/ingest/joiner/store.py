@@ -66,8 +66,10 @@ _DATA = "data.mdb"
 # A file with the last sequence number that reached all sinks. It is not synced, because sinks ignore a repeat.
 _APPENDED = "appended"
 _SEQUENCE = struct.Struct(">Q")
+# A piece's (segment, part), or a slice's (first row, row count). _LAST is the largest value of each.
 _PLACE = struct.Struct(">II")
 _LAST = 0xFFFFFFFF
+# The stored records of the prefixes "k" and "a". `low` and `high` are the two hashes of a join key.
 _KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
 _ACTION = np.dtype(
     [("low", "<u8"), ("high", "<u8"), ("time_us", "<i8"), ("value", "<f8"), ("label", "u1")]
@@ -106,7 +108,9 @@ class SettingsEra:
         return self.end is None or segment < self.end
 
     def written_mask(self, shown_us: I64, label: str = "") -> Bool:
-        """Return a mask of the impressions whose example, or else `label`, was written under these settings.
+        """Return a mask of the impressions whose example was written under these settings.
+
+        If `label` names a deferred label, the mask is of those for which that label's record was written.
 
         A label that is added later counts as written with the example, because its actions were not kept.
         """
@@ -150,7 +154,8 @@ class JoinState:
     def encode(self) -> bytes:
         fields = {"version": _WITH_REPORTS, **asdict(self)}
         del fields["counts"]["rejected"]
-        if not any(fields["counts"][name] for name in _REPORT_COUNTS):
+        has_met_reports = any(fields["counts"][name] for name in _REPORT_COUNTS)
+        if not has_met_reports:
             fields["version"] = _VERSION
             for name in _REPORT_COUNTS:
                 del fields["counts"][name]
@@ -179,7 +184,11 @@ class JoinState:
 
 
 class PendingChanges:
-    """The joiner's state changes and new examples since the last commit."""
+    """The joiner's state changes and new examples since the last commit.
+
+    shown, acted: The new impressions, each group with its columns, and the new actions.
+    gone: The numbers of the segments whose columns are no longer needed.
+    """
 
     def __init__(self) -> None:
         self.shown: list[tuple[NewImpressions, pa.RecordBatch]] = []
@@ -229,8 +238,9 @@ class JoinStore:
             raise
 
         self._scratch: list[Database] = []
-        # The latest event time among each segment's keys, and among its actions.
+        # The latest event time among each segment's keys, and among its actions, by (key prefix, segment).
         self._newest_us: dict[tuple[bytes, int], int] = {}
+        # The number of commits since the store was opened. Segments of earlier runs must get no new pieces of columns.
         self._part = 0
 
     def close(self) -> None:
@@ -294,17 +304,20 @@ class JoinStore:
         with self._database.read_transaction() as transaction:
             for key in _segment_data_keys(transaction, _PAYLOAD, segment):
                 # Earlier releases saved whole pieces, whose keys have no range of rows.
-                rows = _decode_rows(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
-                count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
+                if len(key) == _PIECE_KEY_BYTES:
+                    whole_piece = _decode_rows(transaction.get(key))
+                    count = len(whole_piece)
+                else:
+                    whole_piece = None
+                    _, count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)
 
                 first = end
                 end = bisect_left(wanted, begin + count)
                 if first < end:
-                    rows = (
-                        _decode_rows(transaction.get(key))
-                        if rows is None
-                        else without_view_types(rows)
-                    )
+                    if whole_piece is None:
+                        rows = _decode_rows(transaction.get(key))
+                    else:
+                        rows = without_view_types(whole_piece)
                     in_slice = wanted[first:end] - begin
                     is_all = len(in_slice) == count and np.array_equal(in_slice, np.arange(count))
                     parts.append(rows if is_all else rows.take(arrow_array(in_slice)))
@@ -371,6 +384,7 @@ class JoinStore:
         oldest_us: Impression keys and actions before this event time are deleted.
         """
         self._part += 1
+        # Delete expired data in the first commit, then periodically, and once the streams have ended.
         is_tidying = self._part % _TIDY_EVERY == 1 or state.watermark_us == AFTER_ALL
         forgotten_us = self.deleted_until_us()
         if forgotten_us is None:
@@ -418,6 +432,7 @@ class JoinStore:
     def _save_payload(
         self, transaction: Any, changes: PendingChanges, full: dict[int, Any]
     ) -> None:
+        """Save the columns of new impressions as one piece per segment, and merge full segments of many pieces."""
         by_segment: dict[int, list[pa.RecordBatch]] = {}
         for shown, rows in changes.shown:
             by_segment.setdefault(shown.segment, []).append(rows)
@@ -452,10 +467,11 @@ class JoinStore:
         )
 
     def _expired_segments(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
+        """Return (key prefix, segment) for the keys and actions that all precede `oldest_us`, except in `newest`."""
         return [
-            place
-            for place, newest_us in self._newest_us.items()
-            if newest_us < oldest_us and place[1] != newest
+            (kind, segment)
+            for (kind, segment), latest_us in self._newest_us.items()
+            if latest_us < oldest_us and segment != newest
         ]
 
 
@@ -483,10 +499,10 @@ def _segment_from_key(key: bytes) -> int:
 
 def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch) -> None:
     begin = 0
-    for piece in split_batch(rows, _SLICE_BYTES * max(1, rows.num_columns // _SLICE_COLUMNS)):
-        key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(piece))
-        transaction.put(key, _compress_rows(piece))
-        begin += len(piece)
+    for row_slice in split_batch(rows, _SLICE_BYTES * max(1, rows.num_columns // _SLICE_COLUMNS)):
+        key = _make_key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(row_slice))
+        transaction.put(key, _compress_rows(row_slice))
+        begin += len(row_slice)
 
 
 def _segment_data_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:

@@ -66,6 +66,7 @@ class WrittenKeys:
                 del self._buckets[number]
 
     def _group_by_bucket(self, shown_us: I64) -> Iterator[tuple[int, slice | Bool]]:
+        """Yield each bucket's number, and an index that selects its rows."""
         numbers = shown_us // self._part_us
         if len(numbers) and (numbers == numbers[0]).all():
             yield int(numbers[0]), slice(None)
@@ -80,7 +81,7 @@ class _Bucket:
         self._spill = spill
         # The runs in memory, each at most half as long as the previous one.
         self._runs: list[U64] = []
-        # The file of the other runs, and their bounds in it.
+        # The file of the other runs. Run i is the keys from _bounds[i] to _bounds[i + 1] in it.
         self._file: IO[bytes] | None = None
         self._bounds = [0]
 
@@ -92,7 +93,9 @@ class _Bucket:
             size += len(merged[-1])
         run = np.concatenate(merged)
         run.sort()
-        if size < SPILLED_KEYS or not self._append_run(run):
+
+        is_spilled = size >= SPILLED_KEYS and self._append_run(run)
+        if not is_spilled:
             self._runs.append(run)
 
     def contains(self, keys: U64) -> Bool:
@@ -103,7 +106,9 @@ class _Bucket:
             runs = [*runs, *(saved[begin:end] for begin, end in pairwise(self._bounds))]
         is_known = np.zeros(len(keys), np.bool_)
         for run in runs:
-            is_known |= run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
+            # Search for each key. One that is above the whole run is compared with the run's last key.
+            places = np.minimum(np.searchsorted(run, keys), len(run) - 1)
+            is_known |= run[places] == keys
         return is_known
 
     def _append_run(self, run: U64) -> bool:
